@@ -54,6 +54,7 @@ OPTIONAL = {
         "lost_alone",
         "suspect",
         "cancel_requested_at",
+        "expires_at",
         *_ID,
         "dedup_hold",
         "dedup_ttl",
@@ -68,6 +69,7 @@ OPTIONAL = {
     )
 } | {
     "dedup_holder": _ID,
+    "timeout": ("timeout",),
     "suppressed": (*_ID, "suppressed"),
     "awaited_group": ("blocked",),
     "dispatched_by": ("dispatched_by",),
@@ -86,7 +88,13 @@ def arguments(job: JobRow) -> str:
     return display.pretty(job.args if found is None else found)
 
 
+def time_limit(job: JobRow) -> str:
+    """Return the time limit that the job's dispatch gave."""
+    return f"{job.timeout:g} s" if job.timeout else str(_("no limit"))
+
+
 ARGS = display.of_row(Job, "args", arguments)
+TIMEOUT = display.of_row(Job, "timeout", time_limit)
 
 
 class JobAdmin(DashboardAdmin, ActingAdmin):
@@ -140,6 +148,7 @@ class JobAdmin(DashboardAdmin, ActingAdmin):
             _("Times"),
             ("dispatched_by", *_times("created_at", "run_at", "cancel_requested_at")),
             _times("started_at", "last_attempted_at", "finished_at"),
+            (*_times("expires_at"), TIMEOUT),
         ),
         group(
             _("Arguments"),

@@ -9,9 +9,16 @@ The driver puts the values into the text, a list as `(0, 7)`. MySQL assigns from
 a later expression sees what an earlier one has written.
 """
 
-# The row that has a dedup id, and whether its dedup window lasts. {columns}: those of a Job.
+_NOT_EXPIRED = (
+    "(expires_at IS NULL OR started_at IS NOT NULL OR expires_at > UTC_TIMESTAMP(6))"
+)
+
+# The row that has a dedup id, whether its dedup window lasts, and whether it has expired.
+# {columns}: those of a Job.
 FIND_HOLDER = """
-SELECT {columns}, dedup_until > UTC_TIMESTAMP(6) FROM leasequeue_job
+SELECT {columns}, dedup_until > UTC_TIMESTAMP(6),
+    started_at IS NULL AND expires_at <= COALESCE(finished_at, UTC_TIMESTAMP(6))
+FROM leasequeue_job
 WHERE queue = %(queue)s AND dedup_id = %(dedup_id)s
 """
 # Sees rows that the transaction's snapshot hides.
@@ -25,9 +32,15 @@ STRAIGHT_JOIN leasequeue_job job ON job.id = free.id
 SET job.suppressed = job.suppressed + 1, job.last_suppressed_at = UTC_TIMESTAMP(6)
 """
 
+# Seconds until the job expires; NULL if it has started before this claim.
+_EXPIRES_IN = """
+    CASE WHEN started_at IS NULL OR (status = 'running' AND started_at = last_attempted_at)
+    THEN TIMESTAMPDIFF(MICROSECOND, UTC_TIMESTAMP(6), expires_at) / 1e6 END
+"""
 # The columns of a ClaimedRow but for the last two, which the claim changes.
-_COLUMNS = """
-    priority, run_at, concurrency_limit, id, queue, task, args, kwargs,
+_COLUMNS = f"""
+    priority, run_at, concurrency_limit, timeout, {_EXPIRES_IN},
+    id, queue, task, args, kwargs,
     meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
 """
 
@@ -56,12 +69,14 @@ SELECT {_COLUMNS}, claims + 1, UTC_TIMESTAMP(6)
 FROM leasequeue_job FORCE INDEX (leasequeue_claim)
 WHERE status = 'pending' AND blocked = 0 AND suspect = %(suspect)s AND queue = %(queue)s
     AND priority = %(priority)s AND run_at <= UTC_TIMESTAMP(6) AND id NOT IN %(unwritable)s
+    AND {_NOT_EXPIRED}
 ORDER BY run_at, id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
 """
 
 LOCK_ONE = f"""
 SELECT {_COLUMNS}, claims + 1, UTC_TIMESTAMP(6) FROM leasequeue_job FORCE INDEX (PRIMARY)
 WHERE id = %(id)s AND status = 'pending' AND blocked IN (0, 1)
+    AND {_NOT_EXPIRED}
     AND (%(even_if_not_due)s OR run_at <= UTC_TIMESTAMP(6))
 FOR UPDATE SKIP LOCKED
 """

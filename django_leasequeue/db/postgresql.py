@@ -4,9 +4,16 @@ Results have types that stay when a migration alters a column's, or fail once: a
 session has prepared must go on returning the same.
 """
 
-# The row that has a dedup id, and whether its dedup window lasts. {columns}: those of a Job.
+_NOT_EXPIRED = """
+    (expires_at IS NULL OR started_at IS NOT NULL OR expires_at > STATEMENT_TIMESTAMP())
+"""
+
+# The row that has a dedup id, whether its dedup window lasts, and whether it has expired.
+# {columns}: those of a Job.
 FIND_HOLDER = """
-SELECT {columns}, dedup_until > STATEMENT_TIMESTAMP() FROM leasequeue_job
+SELECT {columns}, dedup_until > STATEMENT_TIMESTAMP(),
+    started_at IS NULL AND expires_at <= COALESCE(finished_at, STATEMENT_TIMESTAMP())
+FROM leasequeue_job
 WHERE queue = %(queue)s AND dedup_id = %(dedup_id)s
 """
 
@@ -16,9 +23,15 @@ SET suppressed = suppressed + 1, last_suppressed_at = STATEMENT_TIMESTAMP()
 WHERE id = (SELECT id FROM leasequeue_job WHERE id = %(id)s FOR UPDATE SKIP LOCKED)
 """
 
+# Seconds until the job expires; NULL if it has started before this claim.
+_EXPIRES_IN = """
+    CASE WHEN started_at IS NULL OR (status = 'running' AND started_at = last_attempted_at)
+    THEN DATE_PART('epoch', expires_at - STATEMENT_TIMESTAMP()) END
+"""
 # The columns of a ClaimedRow but for the last two, which the claim changes.
-_COLUMNS = """
-    priority, DATE_PART('epoch', run_at), concurrency_limit, id, queue, task, args, kwargs,
+_COLUMNS = f"""
+    priority, DATE_PART('epoch', run_at), concurrency_limit, timeout, {_EXPIRES_IN},
+    id, queue, task, args, kwargs,
     meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
 """
 
@@ -86,6 +99,7 @@ WHERE status = 'pending' AND id = ANY(ARRAY(
     WHERE status = 'pending' AND blocked = 0 AND suspect = %(suspect)s AND queue = %(queue)s
         AND priority = %(priority)s AND run_at <= STATEMENT_TIMESTAMP()
         AND concurrency_key IS NULL
+        AND {_NOT_EXPIRED}
     ORDER BY run_at, id LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
 RETURNING {_COLUMNS}, claims, last_attempted_at
 """
@@ -95,12 +109,14 @@ SELECT {_COLUMNS}, claims + 1, STATEMENT_TIMESTAMP() FROM leasequeue_job
 WHERE status = 'pending' AND blocked = 0 AND suspect = %(suspect)s AND queue = %(queue)s
     AND priority = %(priority)s AND run_at <= STATEMENT_TIMESTAMP()
     AND id <> ALL(%(unwritable)s::bigint[])
+    AND {_NOT_EXPIRED}
 ORDER BY run_at, id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
 """
 
 LOCK_ONE = f"""
 SELECT {_COLUMNS}, claims + 1, STATEMENT_TIMESTAMP() FROM leasequeue_job
 WHERE id = %(id)s AND status = 'pending' AND blocked IN (0, 1)
+    AND {_NOT_EXPIRED}
     AND (%(even_if_not_due)s OR run_at <= STATEMENT_TIMESTAMP())
 FOR UPDATE SKIP LOCKED
 """

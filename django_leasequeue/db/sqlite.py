@@ -4,18 +4,29 @@ SQLite has usually counted nothing by which to choose an index, so each is named
 leaves the way by primary key. Lists are JSON.
 """
 
+# Seconds until the job expires; NULL if it has started before this claim.
+_EXPIRES_IN = """
+    CASE WHEN started_at IS NULL OR (status = 'running' AND started_at = last_attempted_at)
+    THEN (JULIANDAY(expires_at) - JULIANDAY('now')) * 86400.0 END
+"""
 # The columns of a ClaimedRow but for the last two, which the claim changes.
-_COLUMNS = """
-    priority, run_at, concurrency_limit, id, queue, task, args, kwargs,
+_COLUMNS = f"""
+    priority, run_at, concurrency_limit, timeout, {_EXPIRES_IN},
+    id, queue, task, args, kwargs,
     meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
 """
 # SQLite counts milliseconds; the zeros keep all stored texts of one length, so that they compare
 # as the times do.
 _NOW = "STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f000', 'now')"
 
-# The row that has a dedup id, and whether its dedup window lasts. {columns}: those of a Job.
+_NOT_EXPIRED = f"(expires_at IS NULL OR started_at IS NOT NULL OR expires_at > {_NOW})"
+
+# The row that has a dedup id, whether its dedup window lasts, and whether it has expired.
+# {columns}: those of a Job.
 FIND_HOLDER = f"""
-SELECT {{columns}}, dedup_until > {_NOW} FROM leasequeue_job
+SELECT {{columns}}, dedup_until > {_NOW},
+    started_at IS NULL AND expires_at <= COALESCE(finished_at, {_NOW})
+FROM leasequeue_job
 WHERE queue = %(queue)s AND dedup_id = %(dedup_id)s
 """
 
@@ -87,6 +98,7 @@ WHERE status = 'pending' AND id IN (
     SELECT id FROM leasequeue_job INDEXED BY leasequeue_claim
     WHERE status = 'pending' AND blocked = 0 AND suspect = %(suspect)s AND queue = %(queue)s
         AND priority = %(priority)s AND run_at <= {_NOW} AND concurrency_key IS NULL
+        AND {_NOT_EXPIRED}
     ORDER BY run_at, id LIMIT %(limit)s)
 RETURNING {_COLUMNS}, claims, last_attempted_at
 """
@@ -97,12 +109,14 @@ SELECT {_COLUMNS}, claims + 1, {_NOW} FROM leasequeue_job INDEXED BY leasequeue_
 WHERE status = 'pending' AND blocked = 0 AND suspect = %(suspect)s AND queue = %(queue)s
     AND priority = %(priority)s AND run_at <= {_NOW}
     AND id NOT IN (SELECT value FROM JSON_EACH(%(unwritable)s))
+    AND {_NOT_EXPIRED}
 ORDER BY run_at, id LIMIT %(limit)s
 """
 
 LOCK_ONE = f"""
 SELECT {_COLUMNS}, claims + 1, {_NOW} FROM leasequeue_job NOT INDEXED
 WHERE id = %(id)s AND status = 'pending' AND blocked IN (0, 1)
+    AND {_NOT_EXPIRED}
     AND (%(even_if_not_due)s OR run_at <= {_NOW})
 """
 

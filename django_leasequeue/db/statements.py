@@ -72,6 +72,9 @@ class ClaimedRow(NamedTuple):
     # In the form that is quickest to read, which sorts as times do: see SortableTime.
     run_at: Any
     concurrency_limit: int | None
+    timeout: float | None
+    # Seconds; None if the job does not expire, or has started before.
+    expires_in: float | None
     id: int
     queue: str
     task: str
@@ -103,8 +106,8 @@ def find_holder(
 ) -> Any:
     """Return the job that has this dedup id, whether it still holds it or not; else None.
 
-    With `in_window`: whether its dedup window lasts. `locking`: by a locking read, which on InnoDB
-    sees rows that the transaction's snapshot hides.
+    With `in_window`: whether its dedup window lasts; and `has_expired`. `locking`: by a locking
+    read, which on InnoDB sees rows that the transaction's snapshot hides.
     """
     connection = transaction.get_connection(rows.db)
     model: Any = rows.model
@@ -123,7 +126,7 @@ def find_holder(
                 value = step(value, column, connection)
         values[name] = value
     job = loaded(rows, values)
-    job.in_window = bool(row[-1])
+    job.in_window, job.has_expired = bool(row[-2]), bool(row[-1])
     return job
 
 

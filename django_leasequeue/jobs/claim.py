@@ -17,6 +17,7 @@ A claim skips a job that is due if
 - it waits for a group, or for a slot of its concurrency key: `blocked` in the row, which
   jobs/insert.py, concurrency/admission.py and concurrency/slots.py set; it ends once jobs/groups.py
   or concurrency/slots.py has looked;
+- it has expired (_NOT_EXPIRED in the statements);
 - it is solo and the claim is for others, or the reverse (worker/child/loop.py, SoloPolicy);
 - the claim reaches its limit before it (worker/child/executor.py, Executor.room), or reads no
   further past jobs that must wait (claim_chosen in db/statements.py);
@@ -260,7 +261,11 @@ def _jobs(
             of_queues[row.queue] = selection.rank(row.queue), lease, buffer
         rank, lease, buffer = of_queues[row.queue]
         values: tuple[Any, ...] = (*row[_FIRST:], worker, token, lease, buffer, sent_at)
-        claimed.append((rank, row.place, ClaimedJob(*values)))
+        job = ClaimedJob(*values)
+        job.timeout = row.timeout
+        if row.expires_in is not None:
+            job.start_by = sent_at + row.expires_in
+        claimed.append((rank, row.place, job))
     claimed.sort(key=itemgetter(0, 1))
     return [job for *_, job in claimed]
 

@@ -50,6 +50,10 @@ class ClaimedJob:
     # When the claim, later the last acknowledged renewal, was sent. The lease ends `lease`
     # seconds after that, or later.
     renewed_at: float = field(default_factory=clock.now)
+    # The time limit that its dispatch gave: see the column of Job.
+    timeout: float | None = None
+    # The job expires then, or a little later, unless its run has begun. None if it does not.
+    start_by: float | None = None
     # When the claim's answer came, which is never before `claimed_at`.
     received_at: float = field(default_factory=clock.now)
     # Set before a settle that removes the row, to its final status: the answer may be lost.

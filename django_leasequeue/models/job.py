@@ -1,7 +1,7 @@
 """The Job table: every column with its meaning; and the tables that belong to jobs.
 
-These are GroupWait (a job that waits for a group), Slots (who has the slots of a concurrency key)
-and Step (what a run has done for good).
+These are GroupWait (a job that waits for a group), Expiry (a job that may expire), Slots (who has
+the slots of a concurrency key) and Step (what a run has done for good).
 """
 
 from collections.abc import Iterable
@@ -141,6 +141,12 @@ class Job(models.Model):
     )
     # What happened to it by hand or by accident, see jobs/changes.py; null as long as nothing did.
     events = models.TextField(_("events"), null=True)
+
+    # Seconds that a run may take, if the dispatch said so; 0 for no limit. Null: as the task or the
+    # settings say.
+    timeout = models.FloatField(_("time limit"), null=True)
+    # From then on the job can't start, unless it has started before. A new round empties it.
+    expires_at = UTCDateTimeField(_("expires at"), null=True)
 
     objects: ClassVar[JobManager] = JobManager()
 
@@ -386,6 +392,24 @@ class GroupWait(models.Model):
 
     def __str__(self) -> str:
         return self.group
+
+
+class Expiry(models.Model):
+    """When workers check whether a job has expired. Made with the job, removed by that check.
+
+    A separate table, so that other jobs need no index on `expires_at`.
+    """
+
+    # No foreign key: each removal of jobs would need one more statement for it.
+    job_id = models.BigIntegerField(primary_key=True)
+    check_at = UTCDateTimeField()
+
+    class Meta:
+        default_permissions = ()
+        indexes = [models.Index(fields=["check_at"], name="leasequeue_expiry_check")]
+
+    def __str__(self) -> str:
+        return str(self.pk)
 
 
 class Slots(models.Model):

@@ -9,6 +9,7 @@ from django.db import connection
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Duty, GroupWait, Queue, Slots, Step, Tally
+from django_leasequeue.models.job import Expiry
 from tests.factories import JobFactory, make_worker
 from tests.scheduling import a_schedule
 
@@ -29,6 +30,7 @@ def make_rows():
     Step.objects.create(job=job, name="s", result=[1], **step)
     GroupWait.objects.create(job=job, group="g")
     Slots.objects.create(key="k", holders=[job.pk], used_at=now)
+    Expiry.objects.create(job_id=job.pk, check_at=now)
     Duty.objects.create(name="d", held_until=now, due_at=now)
     Tally.objects.create(minute=now)
     Queue.objects.pause("mail", by="ann")

@@ -79,6 +79,8 @@ def test_job_starts_as():
         "finished_at": None,
         "dispatched_by": None,
         "events": None,
+        "timeout": None,
+        "expires_at": None,
     }
 
 
