@@ -10,10 +10,8 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue.admin.base import JobRow
-from django_leasequeue.exceptions import LeaseQueueError
-from django_leasequeue.jobs.change import Wanted
+from django_leasequeue.jobs.change import refusal
 from django_leasequeue.models import Job
-from django_leasequeue.tasks.errors import message_of
 
 _DATA = ("args", "kwargs")
 
@@ -88,8 +86,6 @@ class ChangeForm(forms.Form):
         if not self.errors:
             if not self.wanted:
                 raise ValidationError(_("Say what is to be changed."))
-            try:
-                Wanted(**self.wanted).check_tasks(self._jobs, self._ids)
-            except (TypeError, ValueError, LeaseQueueError) as error:
-                raise ValidationError(message_of(error)) from error
+            if (why := refusal(self._jobs, self._ids, **self.wanted)) is not None:
+                raise ValidationError(why)
         return self.cleaned_data

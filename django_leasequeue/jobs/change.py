@@ -19,13 +19,15 @@ from django_leasequeue import db
 from django_leasequeue.clock import Duration
 from django_leasequeue.concurrency import of_queue, slots
 from django_leasequeue.conf import conf
-from django_leasequeue.dedup import check_queue, check_whole
+from django_leasequeue.dedup import Dedup, check_queue, check_whole
+from django_leasequeue.exceptions import LeaseQueueError
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import changes, take_over
 from django_leasequeue.jobs.actions import RERUN_FOR, batches
 from django_leasequeue.jobs.take_over import Answer, Fate
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.errors import message_of
 from django_leasequeue.tasks.job_spec import (
     JobSpec,
     PreparedJob,
@@ -43,6 +45,7 @@ LONGEST_DATA = 500
 _READ = (
     *("pk", "task", "queue", "priority", "run_at", "max_attempts"),
     *("dedup_id", "concurrency_key", "concurrency_limit", "blocked", "claims"),
+    *("released_dedup_id", "dedup_hold", "dedup_ttl", "dedup_until"),
 )
 
 
@@ -151,8 +154,9 @@ class Wanted:
         except Exception:
             # The task's code has changed since then, or its own function for the id refuses.
             return new
-        if before.dedup is not None and before.dedup.id == job.dedup_id:
-            new["dedup_id"] = made.dedup and made.dedup.id
+        old_id, new_id = (one.dedup and one.dedup.id for one in (before, made))
+        if old_id == (job.dedup_id or job.released_dedup_id) and new_id != old_id:
+            new |= _dedup_columns(made.dedup, job.now)
         has_limits = registry.resolve(job.task).limits is not None
         if has_limits and before.values["concurrency_key"] == job.concurrency_key:
             for name in ("concurrency_key", "concurrency_limit"):
@@ -163,6 +167,31 @@ class Wanted:
         if task not in self._dispatches:
             self._dispatches[task] = prepare_job(JobSpec(task, *self._arguments))
         return self._dispatches[task]
+
+
+def _dedup_columns(dedup: Dedup | None, now: datetime) -> dict[str, Any]:
+    """Return the columns of a dedup id and its rules, as a dispatch would store them now."""
+    window = None if dedup is None else dedup.window
+    return {
+        "dedup_id": dedup and dedup.id,
+        "released_dedup_id": None,
+        "dedup_hold": "" if dedup is None else dedup.hold,
+        "dedup_ttl": window,
+        "dedup_until": None if window is None else now + window,
+    }
+
+
+def refusal(rows: QuerySet[Any], ids: Iterable[int], **wanted: Any) -> str | None:
+    """Return why change() would refuse this, for a form or a command; None if it would not."""
+    try:
+        Wanted(**wanted).check_tasks(rows, ids)
+    except (TypeError, ValueError, LeaseQueueError) as error:
+        return message_of(error)
+    except Error:
+        raise
+    except Exception as error:  # a task's dedup function may raise anything
+        return f"{type(error).__name__}: {message_of(error)}"
+    return None
 
 
 def _is_of_queue(job: Any) -> bool:

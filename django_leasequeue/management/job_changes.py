@@ -11,10 +11,9 @@ from typing import Any, NamedTuple
 
 from django.db.models import BigIntegerField
 
-from django_leasequeue.exceptions import LeaseQueueError
 from django_leasequeue.jobs import actions
 from django_leasequeue.jobs.actions import Action, batches
-from django_leasequeue.jobs.change import Wanted
+from django_leasequeue.jobs.change import refusal
 from django_leasequeue.management.job_choice import (
     Console,
     add_common,
@@ -29,7 +28,6 @@ from django_leasequeue.management.job_choice import (
 from django_leasequeue.management.terminal import a_json, a_span, an_instant
 from django_leasequeue.models import Job
 from django_leasequeue.states import FINAL, Status
-from django_leasequeue.tasks.errors import message_of
 from django_leasequeue.worker.log import plural
 
 # Jobs that one call changes; it can be called again.
@@ -161,10 +159,8 @@ def change_jobs(change: Change, console: Console) -> str | None:
 
 def _check(console: Console, given: dict[str, Any], found: Iterable[int]) -> None:
     """Raise unless the jobs can be as they are to be; warn of a queue that may be misspelt."""
-    try:
-        Wanted(**given).check_tasks(console.jobs, found)
-    except (TypeError, ValueError, LeaseQueueError) as error:
-        raise wrong(message_of(error)) from error
+    if (why := refusal(console.jobs, found, **given)) is not None:
+        raise wrong(why)
     if given["queue"] is not None:
         for text in misspelt_queues([given["queue"]], console.jobs):
             console.warnings.text(text)

@@ -198,6 +198,16 @@ def test_a_change_that_makes_no_sense(admin_client, sent, says):
     assert row(job) == before and logged() == []
 
 
+def test_new_arguments_that_the_tasks_dedup_function_fails_on(admin_client):
+    with temporary_task(
+        lambda order: None, name="tests.order", dedup=lambda order: order["id"]
+    ) as task:
+        job = task.dispatch({"id": "a"}).job
+        response = admin_client.post(f"{JOBS}{job.pk}/modify/", {"args": "[{}]"})
+    assert "KeyError: 'id'" in unescape(response.content.decode())
+    assert row(job)["args"] == [{"id": "a"}]
+
+
 def test_who_changes_arguments(client, user):
     """Who may see them; what a task hides is not in the form, so that it is not written back."""
     allow(user, "modify_job")

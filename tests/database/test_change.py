@@ -321,6 +321,35 @@ def test_the_id_that_the_task_makes_of_its_arguments():
         assert row(own)["dedup_id"] is None
 
 
+def rules_of(order):
+    return {1: "order:1", 2: Dedup("order:2", ttl=60)}.get(order)
+
+
+@pytest.mark.parametrize(("old", "new"), [(0, 1), (1, 2), (2, 1), (2, 0)])
+def test_the_id_of_new_arguments_is_held_as_after_their_dispatch(old, new):
+    """Also if the old arguments made no id, or one with other rules."""
+
+    def held(job):
+        found = row(job)
+        names = ("dedup_id", "dedup_hold", "dedup_ttl")
+        return [found[name] for name in names], found["dedup_until"] is None
+
+    with temporary_task(lambda order: None, name="tests.order", dedup=rules_of) as task:
+        job = task.dispatch(old).job
+        assert chosen(job).change(args=[new]).changed == {job.pk}
+        assert held(job) == held(task.using(queue="mail").dispatch(new).job)
+        assert chosen(job).change(args=[new]).unchanged == {job.pk}
+        assert task.dispatch(new).added is (new == 0)
+
+
+def test_a_job_that_has_lost_its_id_gets_that_of_new_arguments():
+    """A retry by hand would otherwise ask for the id of the old ones."""
+    with temporary_task(lambda order: None, name="tests.order", dedup=rules_of) as task:
+        job = JobFactory(task=task.name, args=[2], released_dedup_id="order:2")
+        chosen(job).change(args=[1])
+    assert (row(job)["dedup_id"], row(job)["released_dedup_id"]) == ("order:1", None)
+
+
 def test_arguments_that_fit_no_more_can_be_mended():
     """As after a deploy that changed the function: what they made is not known."""
     with temporary_task(
