@@ -135,14 +135,14 @@ def _dispatch(dice, locks):
     key = dice.choice(list(LIMITS))
     limit = LIMITS[key]
     concurrency = None if key is None else Concurrency(key, limit=limit)
-    door = hold.using(
+    bound_task = hold.using(
         concurrency=concurrency,
         queue=dice.choice(["x", "y"]),
         priority=dice.choice([0, 0, 0, 5]),
         delay=dice.choice([0, 0, 0, 0.5]),
         max_attempts=3,
     )
-    door.dispatch(str(locks), key, limit, dice.random() * LONGEST)
+    bound_task.dispatch(str(locks), key, limit, dice.random() * LONGEST)
 
 
 class Watcher:

@@ -7,7 +7,7 @@ from django.db.models import Count, Max, Sum
 
 from benchmarks.models import ChaosEffect, FloorJob
 from benchmarks.tasks import STEPS
-from benchmarks.ticking.crew import verdict as of_ticks
+from benchmarks.ticking.schedulers import verdict as of_ticks
 from django_leasequeue.models import Job, Schedule, Step
 
 # A line that a worker writes once an outcome is stored.

@@ -14,7 +14,7 @@ import django
 
 from benchmarks import database
 from benchmarks.options import parser_of
-from benchmarks.ticking.crew import Crew, verdict
+from benchmarks.ticking.schedulers import Schedulers, verdict
 from django_leasequeue import clock
 from tests import servers
 
@@ -42,24 +42,24 @@ def _run(options, env):
 
     schedule.create("noop", [1])
     began = clock.now()
-    crew = Crew(options.processes, env)
+    schedulers = Schedulers(options.processes, env)
     try:
-        crew.wait_until_ticking()
+        schedulers.wait_until_ticking()
         starting = clock.now() - began
-        crew.run(options.seconds, 2.0 if options.kill else None)
+        schedulers.run(options.seconds, 2.0 if options.kill else None)
         # Those that still start have to make what has passed.
         over = read(Schedule.objects.all()).get().read_at
         while Schedule.objects.filter(next_tick__lte=over).exists():
             time.sleep(0.1)
     finally:
-        crew.close()
+        schedulers.close()
     jobs = list(Job.objects.values_list("tick", "created_at"))
     wrong, late = verdict(Schedule.objects.get(), jobs, starting + 1)
     cells = (
         options.db,
         options.processes,
         f"{options.seconds:g}",
-        crew.killed,
+        schedulers.killed,
         len(jobs),
         f"{late[0] * 1000:.0f}",
         f"{late[1] * 1000:.0f}",

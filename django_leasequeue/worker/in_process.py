@@ -179,16 +179,16 @@ class InProcess:
 
     settled = given_back = _ignore
 
-    def is_stopped(self, owner: None) -> bool:
+    def is_stopped(self, child: None) -> bool:
         return False  # else the keeper's own thread would not run either
 
-    def renewed(self, owner: None, token: UUID, ids: set[int], at: float) -> None:
+    def renewed(self, child: None, token: UUID, ids: set[int], at: float) -> None:
         self._running.renewed(token, ids, at)
 
-    def lost(self, owner: None, token: UUID, ids: set[int], why: str) -> None:
+    def lost(self, child: None, token: UUID, ids: set[int], why: str) -> None:
         self._running.lose(token, ids, why)
 
-    def cancelled(self, owner: None, token: UUID, ids: set[int]) -> None:
+    def cancelled(self, child: None, token: UUID, ids: set[int]) -> None:
         self._running.cancel(token, ids)
 
 

@@ -34,7 +34,7 @@ def prune():
     return Job.objects.prune()
 
 
-def door(name="a", **rules):
+def bound_task(name="a", **rules):
     return add.using(dedup=Dedup(name, **rules))
 
 
@@ -90,7 +90,7 @@ def test_a_window_that_was_extended_keeps_the_row():
     # As if the window had ended when prune looked.
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(remove, "_after", blind)
-        assert door(ttl=3600, extend=True).dispatch(1, 2).outcome == "extended"
+        assert bound_task(ttl=3600, extend=True).dispatch(1, 2).outcome == "extended"
         assert prune() == {}
     assert row(job) is not None
 
@@ -103,7 +103,7 @@ def test_a_dispatch_that_takes_the_id_over_first():
     first = old(**QUEUED, dedup_id="a", dedup_hold="finished")
     with paused(db, "remove") as pause, in_thread(prune) as pruner:
         pause.wait()
-        job, outcome = door().dispatch(1, 2)
+        job, outcome = bound_task().dispatch(1, 2)
         assert outcome == "added"
         assert row(first)["dedup_id"] is None
         pause.resume()
@@ -117,7 +117,7 @@ def test_a_dispatch_that_finds_the_row_and_then_loses_it():
     old(**QUEUED, dedup_id="a", dedup_hold="finished")
     with (
         paused(duplicates, "find_holder", after=True) as pause,
-        in_thread(lambda: door().dispatch(1, 2)) as dispatcher,
+        in_thread(lambda: bound_task().dispatch(1, 2)) as dispatcher,
     ):
         pause.wait()
         assert prune() == {"succeeded": 1}
@@ -133,7 +133,7 @@ def test_a_dispatch_in_a_callers_transaction_is_not_waited_for():
     held, other = old(**QUEUED, dedup_id="a", dedup_hold="finished"), old()
     with caller() as one:
         one.begin()
-        assert one.do(lambda: door().dispatch(1, 2).outcome) == "added"
+        assert one.do(lambda: bound_task().dispatch(1, 2).outcome) == "added"
         assert prune() == {"succeeded": 1}
         assert row(other) is None
         one.rollback()
@@ -151,7 +151,7 @@ def test_a_dispatch_waits_for_no_more_than_a_step():
     ):
         pause.wait()
         with caller() as one:
-            waiting = one.start(lambda: door().dispatch(1, 2).outcome)
+            waiting = one.start(lambda: bound_task().dispatch(1, 2).outcome)
             one.wait_until_sent("leasequeue_job")
             pause.resume()
             assert waiting.result(DEADLINE) == "added"
@@ -168,7 +168,9 @@ def test_dispatches_of_ids_that_are_being_pruned(monkeypatch):
         for name in names:
             old(**QUEUED, dedup_id=name, dedup_hold="finished")
         calls = [
-            lambda step=step: [door(name).dispatch(1, 2) for name in names[::step]]
+            lambda step=step: [
+                bound_task(name).dispatch(1, 2) for name in names[::step]
+            ]
             for step in (1, -1)
         ]
         first, second, *removed = run_together([*calls, prune, prune])
@@ -205,7 +207,7 @@ def test_167_workers_go_on_beside_a_prune():
             [settled] = one.do(lambda: Job.objects.settle([(first, Succeeded("3"))]))
             assert settled.verdict.value == "written"
             assert one.do(lambda: Job.objects.renew(first.token)) == (set(),) * 3
-            assert one.do(lambda: door().dispatch(1, 2).outcome) == "added"
+            assert one.do(lambda: bound_task().dispatch(1, 2).outcome) == "added"
         pause.resume()
         assert pruner.result() == {"succeeded": 20}
     assert row(first)["status"] == "succeeded"
@@ -302,7 +304,7 @@ def test_a_storm_on_three_ids_whose_jobs_are_not_kept(settings):
 
     def dispatch():
         for number in range(40):
-            job, outcome = door(f"id-{number % 3}").dispatch(1, 2)
+            job, outcome = bound_task(f"id-{number % 3}").dispatch(1, 2)
             if outcome == "added":
                 added.append(job.pk)
 

@@ -120,7 +120,7 @@ def test_a_run_that_was_asked_for_meanwhile_takes_place():
     assert event.data["reason"] == REASON
 
 
-def test_whoever_waits_is_told_why():
+def test_a_caller_that_waits_is_told_why():
     with pytest.raises(JobWasCancelled, match=REASON) as caught:
         cancelled().wait(5)
     assert caught.value.reason == REASON

@@ -418,7 +418,7 @@ def test_jobs_that_run_alone_are_claimed_apart():
 @pytest.mark.parametrize(
     "before, after",
     [({}, (1, 0)), ({"recoveries": 1, "suspect": 1, "lost_alone": 0}, (2, 1))],
-    ids=["in company", "alone"],
+    ids=["beside others", "solo"],
 )
 def test_a_lease_that_ended_counts_against_a_job_that_ran_alone(before, after):
     """Its supervisor is gone, too, and what the row says is all that is known."""

@@ -593,7 +593,7 @@ def test_a_waiting_job_that_is_replaced_gets_the_key_of_its_new_arguments():
     assert ids(claim(queues="default")) == [waiting.pk]
 
 
-def test_a_waiting_job_that_is_put_off_is_in_untaken_way():
+def test_a_waiting_job_that_is_put_off_holds_up_no_other():
     """It does not stand among those that are called, before others that are due."""
     later = Dedup("d", replace=True, postpone=True)
     with temporary_task(lambda n: n, concurrency="k") as task:

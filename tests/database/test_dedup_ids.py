@@ -109,7 +109,7 @@ def test_the_same_id_written_in_two_ways_is_two_ids():
 
 
 def test_a_callable_makes_the_id_of_the_arguments():
-    """Called with what the task would be, by whatever door."""
+    """Called with what the task would be, by whatever method."""
     with temporary_task(
         lambda order_id, express=False: None,
         name="receipt",

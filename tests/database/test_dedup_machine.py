@@ -130,11 +130,11 @@ class World(RuleBasedStateMachine):
             until=until,
             **dict.fromkeys(flags, True),
         )
-        door = add.using(dedup=rules, delay=timedelta(hours=delay))
+        bound_task = add.using(dedup=rules, delay=timedelta(hours=delay))
         done = (
-            Job.objects.dispatch_many([door.spec(number, 0)])[0]
+            Job.objects.dispatch_many([bound_task.spec(number, 0)])[0]
             if many
-            else door.dispatch(number, 0)
+            else bound_task.dispatch(number, 0)
         )
         owner = next((pk for pk, job in self.jobs.items() if job.key == key), None)
         if owner is not None and not self.jobs[owner].holds(self.now):

@@ -1,4 +1,4 @@
-"""Dispatch: what is stored, in whose transaction, on which database, and by which door."""
+"""Dispatch: what is stored, in whose transaction, on which database, and by which method."""
 
 import asyncio
 import datetime as dt
@@ -188,11 +188,11 @@ def test_115_one_form_everywhere(value):
     assert repr(serialization.load(held.kwargs)) == repr({"x": value})
 
 
-@pytest.mark.parametrize("door", ["dispatch", "many", "task", "using", "async"])
-def test_112_every_door_checks_alike(door):
-    """What one door refuses, all refuse, and nothing is stored."""
+@pytest.mark.parametrize("method", ["dispatch", "many", "task", "using", "async"])
+def test_112_every_method_checks_alike(method):
+    """What one method refuses, all refuse, and nothing is stored."""
     with temporary_task(take, name="taker") as taker:
-        doors = {
+        methods = {
             "dispatch": lambda value: Job.objects.dispatch(taker, [value]),
             "many": lambda value: Job.objects.dispatch_many([taker.spec(value)]),
             "task": taker.dispatch,
@@ -201,9 +201,9 @@ def test_112_every_door_checks_alike(door):
         }
         for wrong in (Effect(name="x"), {1}, (1, 2), {1: "a"}, uuid.uuid4()):
             with pytest.raises(TypeError, match="'value'"):
-                doors[door](wrong)
+                methods[method](wrong)
         with pytest.raises(ValueError, match="NUL"):
-            doors[door]("a\x00")
+            methods[method]("a\x00")
     assert table() == {}
 
 
@@ -243,7 +243,7 @@ def test_by_name():
     assert row(job)["task"] == "tests.tasks.add"
 
 
-def test_doors_of_the_task():
+def test_methods_of_the_task():
     """The task's own verbs take the call's arguments as they are."""
     job = add.dispatch(1, b=2).job
     assert (row(job)["args"], row(job)["kwargs"]) == ([1], {"b": 2})
@@ -255,19 +255,19 @@ def test_doors_of_the_task():
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("door", ["manager", "task", "using", "many"])
-def test_async_doors(door):
+@pytest.mark.parametrize("method", ["manager", "task", "using", "many"])
+def test_async_methods(method):
     """Each verb has its async form, which works in a plain event loop.
 
     So does every column of the job, also of those that the database has worked out.
     """
 
     async def dispatched():
-        if door == "manager":
+        if method == "manager":
             return [await Job.objects.adispatch(add, [1, 2], queue="mail")]
-        if door == "task":
+        if method == "task":
             return [await add.adispatch(1, 2)]
-        if door == "using":
+        if method == "using":
             return [await add.using(queue="mail", delay=60).adispatch(1, 2)]
         specs = [add.spec(1, 2), add.using(dedup=Dedup("k", ttl=60)).spec(1, 2)]
         return await Job.objects.adispatch_many([*specs, specs[-1]])

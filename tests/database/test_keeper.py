@@ -27,45 +27,45 @@ from tests.workers import end_leases
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-class Audience:
+class RecordedEvents:
     """Remembers what the keeper told."""
 
     def __init__(self):
         self.said, self.stopped = [], set()
 
-    def is_stopped(self, owner):
-        return owner in self.stopped
+    def is_stopped(self, child):
+        return child in self.stopped
 
-    def renewed(self, owner, token, ids, at):
-        self.said.append(("renewed", owner, token, ids))
+    def renewed(self, child, token, ids, at):
+        self.said.append(("renewed", child, token, ids))
 
-    def lost(self, owner, token, ids, why):
-        self.said.append(("lost", owner, token, ids, why))
+    def lost(self, child, token, ids, why):
+        self.said.append(("lost", child, token, ids, why))
 
-    def cancelled(self, owner, token, ids):
-        self.said.append(("cancelled", owner, token, ids))
+    def cancelled(self, child, token, ids):
+        self.said.append(("cancelled", child, token, ids))
 
-    def settled(self, owner, killed):
-        self.said.append(("settled", owner, killed.job_id))
+    def settled(self, child, killed):
+        self.said.append(("settled", child, killed.job_id))
 
-    def given_back(self, owner, ids):
-        self.said.append(("given back", owner, ids))
+    def given_back(self, child, ids):
+        self.said.append(("given back", child, ids))
 
     def of(self, kind):
         return [entry for entry in self.said if entry[0] == kind]
 
 
 class Kept:
-    """A running keeper that renews every 0.3 s, with its leases and audience."""
+    """A running keeper that renews every 0.3 s, with its leases and events."""
 
     def __init__(self):
-        self.audience, self.leases = Audience(), LeaseTable(300)
-        self.keeper = LeaseKeeper("default", self.leases, self.audience)
+        self.events, self.leases = RecordedEvents(), LeaseTable(300)
+        self.keeper = LeaseKeeper("default", self.leases, self.events)
         self.keeper.start()
 
-    def hold(self, *jobs, owner="child", lease=300, buffer=30):
+    def hold(self, *jobs, child="child", lease=300, buffer=30):
         token = jobs[0].processing_token
-        self.keeper.announce(token, owner)
+        self.keeper.announce(token, child)
         term = lease, buffer, clock.now()
         self.leases.claimed(token, {term: [job.id for job in jobs]})
 
@@ -98,14 +98,14 @@ def refused():
     return OperationalError("connection refused")
 
 
-def test_it_renews_again_and_again_and_tells_the_owner(kept):
+def test_it_renews_again_and_again_and_tells_the_child(kept):
     job = JobFactory(leased=True)
     before = job.processing_until
     kept.hold(job)
-    eventually(lambda: len(kept.audience.of("renewed")) >= 3)
+    eventually(lambda: len(kept.events.of("renewed")) >= 3)
     token = job.processing_token
-    assert kept.audience.said[0] == ("renewed", "child", token, {job.id})
-    assert kept.audience.of("lost") == []
+    assert kept.events.said[0] == ("renewed", "child", token, {job.id})
+    assert kept.events.of("lost") == []
     job.refresh_from_db()
     assert job.processing_until > before
     assert job.status == Status.RUNNING
@@ -114,16 +114,16 @@ def test_it_renews_again_and_again_and_tells_the_owner(kept):
 def test_a_token_of_which_only_the_announcement_is_known_is_renewed(kept):
     job = JobFactory(leased=True)
     kept.keeper.announce(job.processing_token, "child")
-    eventually(lambda: kept.audience.of("renewed"))
+    eventually(lambda: kept.events.of("renewed"))
 
 
 def test_057_one_failed_renewal_loses_nothing(kept, failures):
     job = JobFactory(leased=True)
     failures.append(refused())
     kept.hold(job)
-    eventually(lambda: kept.audience.of("renewed"))
+    eventually(lambda: kept.events.of("renewed"))
     assert failures == []
-    assert kept.audience.of("lost") == []
+    assert kept.events.of("lost") == []
 
 
 @pytest.fixture
@@ -147,14 +147,14 @@ def test_what_can_not_be_given_back_stops_no_renewal_and_no_other_release(
     unreleasable.add(stuck.processing_token)
     kept.hold(stuck)
     kept.hold(left)
-    kept.hold(others, owner="sibling")
+    kept.hold(others, child="sibling")
     kept.keeper.give_back("child", None)
     eventually(lambda: row(left)["status"] == Status.PENDING)
-    renewals = len(kept.audience.of("renewed"))
-    eventually(lambda: len(kept.audience.of("renewed")) > renewals + 3)
+    renewals = len(kept.events.of("renewed"))
+    eventually(lambda: len(kept.events.of("renewed")) > renewals + 3)
     assert row(stuck)["status"] == Status.RUNNING
     unreleasable.clear()
-    eventually(lambda: kept.audience.of("given back"))
+    eventually(lambda: kept.events.of("given back"))
 
 
 def test_a_renewal_that_fails_stops_no_other(kept, monkeypatch):
@@ -169,23 +169,23 @@ def test_a_renewal_that_fails_stops_no_other(kept, monkeypatch):
     monkeypatch.setattr(type(Job.objects.all()), "renew_all", renew_all)
     kept.hold(first)
     kept.hold(second)
-    eventually(lambda: kept.audience.of("renewed"))
+    eventually(lambda: kept.events.of("renewed"))
 
 
 def test_even_an_error_of_its_own_does_not_end_it(kept, failures):
     job = JobFactory(leased=True)
     failures.append(ZeroDivisionError())
     kept.hold(job)
-    eventually(lambda: kept.audience.of("renewed"))
+    eventually(lambda: kept.events.of("renewed"))
 
 
 def test_a_lease_that_somebody_else_has_is_told_as_lost(kept):
     mine, stolen = JobFactory(leased=True), JobFactory(leased=True)
     kept.hold(mine, stolen)
-    [(_, owner, token, ids, why)] = eventually(lambda: kept.audience.of("lost"))
-    assert (owner, token, ids) == ("child", mine.processing_token, {stolen.id})
+    [(_, child, token, ids, why)] = eventually(lambda: kept.events.of("lost"))
+    assert (child, token, ids) == ("child", mine.processing_token, {stolen.id})
     assert why == "the row is in the name of another worker"
-    eventually(lambda: kept.audience.of("renewed"))
+    eventually(lambda: kept.events.of("renewed"))
 
 
 def test_a_lease_that_is_past_is_lost_once_another_worker_has_it(kept, monkeypatch):
@@ -202,22 +202,22 @@ def test_a_lease_that_is_past_is_lost_once_another_worker_has_it(kept, monkeypat
     kept.hold(job, lease=0.6, buffer=0.1)
     eventually(lambda: len(results) > 1)
     assert results[0].lost == {job.id}
-    assert kept.audience.said == []
+    assert kept.events.said == []
     Job.objects.update(processing_until=DatabaseNow(300))
-    eventually(lambda: kept.audience.of("renewed"))
-    assert kept.audience.of("lost") == []
+    eventually(lambda: kept.events.of("renewed"))
+    assert kept.events.of("lost") == []
     Job.objects.update(processing_token=uuid.uuid4())
-    eventually(lambda: kept.audience.of("lost"))
+    eventually(lambda: kept.events.of("lost"))
 
 
 def test_what_somebody_leaves_is_given_back_and_others_keep_theirs(kept):
     left, others = JobFactory(leased=True), JobFactory(leased=True)
     kept.hold(left)
-    kept.hold(others, owner="sibling")
+    kept.hold(others, child="sibling")
     # On its board stands, too, what has ended since.
     ran = {(left.processing_token, left.id), (left.processing_token, left.id + 10)}
     kept.keeper.give_back("child", "killed by SIGKILL", ran=ran)
-    assert eventually(lambda: kept.audience.of("given back")) == [
+    assert eventually(lambda: kept.events.of("given back")) == [
         ("given back", "child", {left.id})
     ]
     left.refresh_from_db()
@@ -230,7 +230,7 @@ def test_a_stop_gives_back_uncounted(kept):
     job = JobFactory(leased=True)
     kept.hold(job)
     kept.keeper.give_back("child", None)
-    eventually(lambda: kept.audience.of("given back"))
+    eventually(lambda: kept.events.of("given back"))
     job.refresh_from_db()
     assert (job.status, job.recoveries, job.errors) == (Status.PENDING, 0, [])
 
@@ -244,12 +244,12 @@ def test_a_killed_run_is_told_as_soon_as_it_is_settled(kept, unreleasable):
     run = TimedRun(late.processing_token, late.id, 1.0, 0.0, None)
     kept.keeper.give_back("child", None, [TimedOutRun(run, 6.0)])
     told = [("settled", "child", late.id)]
-    assert eventually(lambda: kept.audience.of("settled")) == told
+    assert eventually(lambda: kept.events.of("settled")) == told
     assert row(late)["status"] == Status.FAILED
-    assert kept.audience.of("given back") == []
+    assert kept.events.of("given back") == []
     unreleasable.clear()
-    eventually(lambda: kept.audience.of("given back"))
-    assert kept.audience.of("settled") == told
+    eventually(lambda: kept.events.of("given back"))
+    assert kept.events.of("settled") == told
 
 
 def test_giving_back_waits_for_the_database(kept, failures):
@@ -257,7 +257,7 @@ def test_giving_back_waits_for_the_database(kept, failures):
     failures.extend([refused(), refused()])
     kept.hold(job)
     kept.keeper.give_back("child", None)
-    eventually(lambda: kept.audience.of("given back"))
+    eventually(lambda: kept.events.of("given back"))
     assert row(job)["status"] == Status.PENDING
 
 
@@ -271,8 +271,8 @@ def test_giving_back_waits_for_a_row_that_is_locked(kept, second_connection):
         with paused(Job.objects.all().__class__, "release", after=True) as release:
             kept.keeper.give_back("child", None)
             release.wait()
-        assert kept.audience.of("given back") == []
-    eventually(lambda: kept.audience.of("given back"))
+        assert kept.events.of("given back") == []
+    eventually(lambda: kept.events.of("given back"))
     assert row(job)["status"] == Status.PENDING
 
 
@@ -283,7 +283,7 @@ def test_giving_back_is_given_up_when_the_leases_are_over(
     failures.extend(refused() for _ in range(10_000))
     kept.hold(job, lease=0.4, buffer=0.1)
     kept.keeper.give_back("child", None)
-    assert eventually(lambda: kept.audience.of("given back")) == [
+    assert eventually(lambda: kept.events.of("given back")) == [
         ("given back", "child", set())
     ]
     levels = [record.levelno for record in caplog.records]
@@ -303,14 +303,14 @@ def test_a_claim_that_arrives_after_its_sender_died_is_found(kept, monkeypatch):
         values = {name: getattr(taken, name) for name in fields}
         Job.objects.filter(pk=job.pk).update(processing_token=token, **values)
     eventually(lambda: row(job)["status"] == Status.PENDING)
-    eventually(lambda: kept.audience.of("given back"))
+    eventually(lambda: kept.events.of("given back"))
     # It had not started, so that it has no part in the death.
     assert row(job)["recoveries"] == 0
 
 
-def test_an_owner_without_anything_is_done_at_once(kept):
+def test_a_child_without_anything_is_done_at_once(kept):
     kept.keeper.give_back("child", "killed by SIGKILL")
-    assert eventually(lambda: kept.audience.of("given back")) == [
+    assert eventually(lambda: kept.events.of("given back")) == [
         ("given back", "child", set())
     ]
 
@@ -346,7 +346,7 @@ def test_a_claim_of_which_nothing_is_known_is_looked_for_for_a_while(monkeypatch
 def test_a_lease_counts_from_before_its_renewal_was_sent(monkeypatch):
     """The database may have renewed it then, however late its answer is."""
     now, told = [1000.0], []
-    audience = SimpleNamespace(renewed=lambda owner, token, ids, at: told.append(at))
+    events = SimpleNamespace(renewed=lambda child, token, ids, at: told.append(at))
     job, leases = JobFactory(leased=True), LeaseTable(300)
     leases.announce(job.processing_token, "child")
     leases.claimed(job.processing_token, {(300, 30, 1000.0): [job.id]})
@@ -361,7 +361,7 @@ def test_a_lease_counts_from_before_its_renewal_was_sent(monkeypatch):
     monkeypatch.setattr(jobs, "renew_all", slow)
     monkeypatch.setattr(clock, "now", lambda: now[0])
     holding = Holding(job.processing_token, "child", 0.0)
-    LeaseKeeper("default", leases, audience)._renew([holding])
+    LeaseKeeper("default", leases, events)._renew([holding])
     assert told == [1000.0]
 
 

@@ -255,10 +255,12 @@ def test_a_look_for_who_was_forgotten():
 
 def test_superseding():
     """What waits with the key is found through its index, among all that has ended."""
-    door = add.using(concurrency=Concurrency("doc", supersedes=True), database="other")
-    old, _ = door.dispatch(1, 2)
+    bound_task = add.using(
+        concurrency=Concurrency("doc", supersedes=True), database="other"
+    )
+    old, _ = bound_task.dispatch(1, 2)
     with watched("other") as seen:
-        door.dispatch(1, 2)
+        bound_task.dispatch(1, 2)
     old.refresh_from_db()
     assert old.status == "cancelled"
     assert_cheap(seen)

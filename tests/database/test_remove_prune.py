@@ -210,14 +210,14 @@ def test_a_row_stays_while_its_window_lasts(settings, rules):
 
 def test_an_id_that_is_held_until_the_row_is_removed_is_free_then():
     """The age of the retention is how long `until="removed"` holds an id."""
-    door = add.using(dedup=Dedup("mine", until="removed"))
-    first = door.dispatch(1, 2).job
+    bound_task = add.using(dedup=Dedup("mine", until="removed"))
+    first = bound_task.dispatch(1, 2).job
     Job.objects.filter(pk=first.pk).update(
         status="succeeded", finished_at=DatabaseNow(-2 * DAY)
     )
-    assert door.dispatch(1, 2).outcome == "skipped"
+    assert bound_task.dispatch(1, 2).outcome == "skipped"
     assert prune() == {"succeeded": 1}
-    assert door.dispatch(1, 2).outcome == "added"
+    assert bound_task.dispatch(1, 2).outcome == "added"
 
 
 # --- How

@@ -238,7 +238,7 @@ def test_case_141_failures_end_at_the_limit(limit):
 def test_case_141_deaths_end_at_the_limit(limit):
     make(max_attempts=5)
     calls = []
-    # In the first it may have had company, so that it only runs alone from then on.
+    # In the first it may have run beside others, so that it only runs solo from then on.
     losses = limit + 2 if limit else 1
     for _ in range(losses):
         job = claim()

@@ -161,7 +161,7 @@ CHANGES = {
     "mysql": [
         "SET time_zone = '+09:00'",
         "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE",
-        # Of the next transaction, whoever begins it.
+        # Of the next transaction, whichever job begins it.
         "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE",
         "CREATE TEMPORARY TABLE leftover (id int)",
         "SELECT GET_LOCK('leftover', 0)",

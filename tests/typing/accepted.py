@@ -1,4 +1,4 @@
-"""A task keeps its signature at every door."""
+"""A task keeps its signature in every method."""
 
 from collections.abc import Coroutine
 from datetime import UTC, datetime, timedelta

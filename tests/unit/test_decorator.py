@@ -1,4 +1,4 @@
-"""The decorator, and the doors on a task that need no database."""
+"""The decorator, and the methods of a task that need no database."""
 
 import asyncio
 import copy
@@ -188,8 +188,8 @@ def test_a_spec_has_no_database():
         add.using(database="other").spec(1, 2)
 
 
-def test_using_adds_to_what_a_door_has():
-    """The newer option counts, and a door is not changed by those made from it."""
+def test_using_adds_to_what_a_bound_task_has():
+    """The newer option counts, and a bound task is not changed by those made from it."""
     mail = add.using(queue="mail", priority=5, meta={"a": 1})
     urgent = mail.using(priority=50, delay=3)
     spec = urgent.using(max_attempts=2).spec(1, 2)
@@ -209,14 +209,14 @@ def test_of_a_delay_and_a_time_the_newer_counts():
     assert (spec.delay, spec.run_at) == (3, None)
 
 
-def test_a_door_keeps_its_database():
+def test_a_bound_task_keeps_its_database():
     """So that a spec made from it is refused still."""
     with pytest.raises(TypeError, match=r"Job\.objects\.using"):
         add.using(database="other").using(queue="mail").spec(1, 2)
 
 
 def test_using_leaves_the_task_alone():
-    """A door's options are its own."""
+    """A bound task's options are its own."""
     add.using(queue="mail")
     assert add.spec(1, 2).queue is None
 

@@ -29,8 +29,8 @@ def leases(time):
     return LeaseTable(shortest_lease=60)
 
 
-def hold(leases, *jobs, token=TOKEN, owner="child"):
-    leases.announce(token, owner)
+def hold(leases, *jobs, token=TOKEN, child="child"):
+    leases.announce(token, child)
     for pk, lease, buffer in jobs:
         leases.claimed(token, {(lease, buffer, clock.now()): [pk]})
 
@@ -108,9 +108,9 @@ def test_jobs_told_in_several_messages_belong_together(leases):
     assert set(holding.terms) == {1, 2}
 
 
-def test_an_owner_leaves_with_all_that_is_its(leases):
+def test_a_child_leaves_with_all_that_is_its(leases):
     hold(leases, (1, 30, 3))
-    hold(leases, (2, 30, 3), token=OTHER, owner="sibling")
+    hold(leases, (2, 30, 3), token=OTHER, child="sibling")
     assert tokens(leases.leave("child")) == {TOKEN}
     assert tokens(leases.leave("child")) == set()
     assert tokens(leases.leave("sibling")) == {OTHER}

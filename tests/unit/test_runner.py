@@ -295,7 +295,7 @@ def test_case_141_a_limit_of_n_lost_workers_is_n_more_runs(limit):
     assert outcome.counted is False
 
 
-def test_with_a_limit_of_none_a_loss_in_company_ends_a_job_too():
+def test_with_a_limit_of_none_a_loss_beside_other_jobs_ends_a_job_too():
     outcome = run(give, 1, recoveries=1, options={"max_recoveries": 0})
     assert isinstance(outcome, Failed)
 

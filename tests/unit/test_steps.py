@@ -341,7 +341,7 @@ def test_astep_is_cancelled_like_any_await(monkeypatch):
     asyncio.run(task())
 
 
-def test_the_wrong_door_is_told():
+def test_the_wrong_method_is_told():
     one = context(Store())
 
     async def task():

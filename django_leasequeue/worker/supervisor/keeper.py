@@ -49,24 +49,24 @@ _CANCELS_EVERY = 1.0
 class KeeperEvents(Protocol):
     """What the keeper asks and reports. All methods are called in its thread."""
 
-    def is_stopped(self, owner: Any) -> bool:
-        """Whether the owner does nothing at all, so that its jobs are for others to run."""
+    def is_stopped(self, child: Any) -> bool:
+        """Whether the child does nothing at all, so that its jobs are for others to run."""
         ...
 
-    def renewed(self, owner: Any, token: UUID, ids: set[int], at: float) -> None:
+    def renewed(self, child: Any, token: UUID, ids: set[int], at: float) -> None:
         """These leases start anew at `at`, by `clock.now()`."""
 
-    def lost(self, owner: Any, token: UUID, ids: set[int], why: str) -> None:
-        """These jobs are no longer the owner's."""
+    def lost(self, child: Any, token: UUID, ids: set[int], why: str) -> None:
+        """These jobs are no longer the child's."""
 
-    def cancelled(self, owner: Any, token: UUID, ids: set[int]) -> None:
+    def cancelled(self, child: Any, token: UUID, ids: set[int]) -> None:
         """A cancel was requested for these jobs. Repeated until they have ended."""
 
-    def settled(self, owner: Any, killed: KilledRun) -> None:
-        """The keeper has stored the outcome of a run that this owner, now dead, had."""
+    def settled(self, child: Any, killed: KilledRun) -> None:
+        """The keeper has stored the outcome of a run that this child, now dead, had."""
 
-    def given_back(self, owner: Any, ids: set[int]) -> None:
-        """All that this owner left is pending again, or its leases have ended."""
+    def given_back(self, child: Any, ids: set[int]) -> None:
+        """All that this child left is pending again, or its leases have ended."""
 
 
 class LeaseKeeper:
@@ -81,7 +81,7 @@ class LeaseKeeper:
     ) -> None:
         self._database, self._leases, self._events = database, leases, events
         self._heartbeat = heartbeat
-        # What dead or stopped owners left, until it is given back.
+        # What dead or stopped children left, until it is given back.
         self._releases: list[OrphanedJobs] = []
         self._bounded = TimeLimit(database)
         self._outage = DatabaseRetry("renew leases", database)
@@ -101,9 +101,9 @@ class LeaseKeeper:
         """Start the thread."""
         self._thread.start()
 
-    def announce(self, token: UUID, owner: Any) -> None:
+    def announce(self, token: UUID, child: Any) -> None:
         """Renew, from now on, a token that a claim is about to use."""
-        self._leases.announce(token, owner)
+        self._leases.announce(token, child)
         self._wakeup.wake()
 
     def claimed(self, token: UUID, terms: Mapping[LeaseTerms, list[int]]) -> None:
@@ -113,14 +113,14 @@ class LeaseKeeper:
 
     def give_back(
         self,
-        owner: Any,
+        child: Any,
         death: str | None,
         overdue: Sequence[TimedOutRun] = (),
         ran: Set[tuple[UUID, int]] = frozenset(),
     ) -> None:
-        """Give back all that an owner holds. The other arguments: see OrphanedJobs."""
-        holdings = self._leases.leave(owner)
-        self._releases.append(OrphanedJobs(owner, holdings, death, overdue, ran))
+        """Give back all that a child holds. The other arguments: see OrphanedJobs."""
+        holdings = self._leases.leave(child)
+        self._releases.append(OrphanedJobs(child, holdings, death, overdue, ran))
         self._wakeup.wake()
 
     def close(self, seconds: float) -> bool:
@@ -188,7 +188,7 @@ class LeaseKeeper:
     def _renew_due(self) -> None:
         """Renew what is due; a failure of one token does not concern the others."""
         due, failure = self._leases.due(), None
-        stopped = [holding for holding in due if self._events.is_stopped(holding.owner)]
+        stopped = [holding for holding in due if self._events.is_stopped(holding.child)]
         self._leases.postpone(stopped)
         due = [holding for holding in due if holding not in stopped]
         parts = [due[start : start + _TOKENS] for start in range(0, len(due), _TOKENS)]
@@ -222,11 +222,11 @@ class LeaseKeeper:
             renewed, past, busy = renewals[holding.token]
             self._leases.renewed(holding, renewed, busy, sent_at)
             if renewed:
-                self._events.renewed(holding.owner, holding.token, renewed, sent_at)
+                self._events.renewed(holding.child, holding.token, renewed, sent_at)
             # What is past may still be renewed, by a transaction of the run itself.
             lost = self._leases.take_lost(holding, ids - renewed - past - busy)
             for why, lost_ids in self._reasons(lost).items():
-                self._events.lost(holding.owner, holding.token, lost_ids, why)
+                self._events.lost(holding.child, holding.token, lost_ids, why)
 
     def _reasons(self, lost: set[int]) -> dict[str, set[int]]:
         """Return why these jobs are held no more, by what their rows say now."""
@@ -247,13 +247,13 @@ class LeaseKeeper:
         return reasons
 
     def _look_for_cancels(self) -> None:
-        owners = self._leases.held()
-        if not owners or clock.now() < self._cancels_at:
+        children = self._leases.held()
+        if not children or clock.now() < self._cancels_at:
             return
         self._cancels_at = clock.now() + _CANCELS_EVERY
         jobs = Job.objects.using(self._database)
-        for token, ids in jobs.cancel_requested(list(owners)).items():
-            self._events.cancelled(owners[token], token, ids)
+        for token, ids in jobs.cancel_requested(list(children)).items():
+            self._events.cancelled(children[token], token, ids)
 
     def _go_on_with(self, release: OrphanedJobs) -> None:
         """Give back what can be given back now."""
@@ -264,7 +264,7 @@ class LeaseKeeper:
                 release.due_at = clock.now() + self._release_outage.pause
             # Reported now: their callbacks need not wait for the rest of the release.
             for killed in release.take_killed():
-                self._events.settled(release.owner, killed)
+                self._events.settled(release.child, killed)
 
     def _report(self, release: OrphanedJobs) -> None:
         if release.ids:
@@ -280,7 +280,7 @@ class LeaseKeeper:
                 "The jobs of a process that is gone could not be given back; another "
                 "worker runs them when their leases end."
             )
-        self._events.given_back(release.owner, release.ids)
+        self._events.given_back(release.child, release.ids)
 
 
 # --- The workers that are shown, in the table of workers

@@ -2,8 +2,8 @@
 
 Leases are grouped by token: one claim, one token, any number of jobs. A token comes in before
 its claim is sent, gets its jobs, loses them as they finish, and goes with the last one, or
-when its owner is let go. The owner is the child process that runs the jobs; with
-`--in-process` there is only one, None. OrphanedJobs has what an owner left.
+when the child that runs its jobs is let go. With
+`--in-process` None stands for the child. OrphanedJobs has what a child left.
 """
 
 import threading
@@ -23,7 +23,7 @@ from django_leasequeue.worker.supervisor.killed_runs import KilledRun, TimedOutR
 # A lease is renewed after this part of it, so that two renewals in a row may fail.
 _PART = 3
 # Seconds until a renewal is tried again for a job whose row another transaction has locked,
-# or whose owner is stopped.
+# or whose child is stopped.
 _BUSY_PAUSE = 1.0
 
 
@@ -43,10 +43,10 @@ class Term:
 
 @dataclass(slots=True, eq=False)
 class Holding:
-    """A token and the jobs that its owner holds by it."""
+    """A token and the jobs that its child holds by it."""
 
     token: UUID
-    owner: Any
+    child: Any
     # When to renew it next.
     due_at: float
     # By job id; None until the answer to the claim is known.
@@ -65,12 +65,12 @@ class LeaseTable:
         self._lock = threading.Lock()
         self._holdings: dict[UUID, Holding] = {}
 
-    # What the owners report.
+    # What the children report.
 
-    def announce(self, token: UUID, owner: Any) -> None:
+    def announce(self, token: UUID, child: Any) -> None:
         """Enter a token that a claim is about to use; a second call changes nothing."""
         now = clock.now()
-        holding = Holding(token, owner, now + self._shortest / _PART)
+        holding = Holding(token, child, now + self._shortest / _PART)
         with self._lock:
             self._holdings.setdefault(token, holding)
 
@@ -103,10 +103,10 @@ class LeaseTable:
             if not holding.terms:
                 del self._holdings[token]
 
-    def leave(self, owner: Any) -> list[Holding]:
-        """Remove and return everything that an owner holds."""
+    def leave(self, child: Any) -> list[Holding]:
+        """Remove and return everything that a child holds."""
         with self._lock:
-            left = [h for h in self._holdings.values() if h.owner is owner]
+            left = [h for h in self._holdings.values() if h.child is child]
             for holding in left:
                 del self._holdings[holding.token]
             return left
@@ -114,9 +114,9 @@ class LeaseTable:
     # What is held.
 
     def held(self) -> dict[UUID, Any]:
-        """Return the tokens by which jobs are held, with their owners."""
+        """Return the tokens by which jobs are held, with their children."""
         with self._lock:
-            return {h.token: h.owner for h in self._holdings.values() if h.terms}
+            return {h.token: h.child for h in self._holdings.values() if h.terms}
 
     def jobs(self) -> set[tuple[UUID, int]]:
         """Return the jobs that are held, by token and id."""
@@ -186,7 +186,7 @@ class LeaseTable:
             return lost
 
 
-# --- What an owner that is gone has left
+# --- What a child that is gone has left
 
 # A row may stay locked for a moment, by the connection of the process that died.
 _FIRST_PAUSE = 0.05
@@ -199,9 +199,9 @@ _UNKNOWN = 60.0
 
 
 class OrphanedJobs:
-    """The jobs that an owner left, by token, until they are pending again.
+    """The jobs that a child left, by token, until they are pending again.
 
-    `death`: how the owner died, which counts as a recovery of its jobs; None if it was told
+    `death`: how the child died, which counts as a recovery of its jobs; None if it was told
     to go, or killed. `overdue`: the runs that it was killed for. They have timed out; the
     others go back as after a stop, since it was no fault of theirs. `ran`: by token and id,
     the jobs that it had started: the others had no part in a death.
@@ -209,13 +209,13 @@ class OrphanedJobs:
 
     def __init__(
         self,
-        owner: Any,
+        child: Any,
         holdings: list[Holding],
         death: str | None,
         overdue: Sequence[TimedOutRun] = (),
         ran: Set[tuple[UUID, int]] = frozenset(),
     ) -> None:
-        self.owner, self.death = owner, death
+        self.child, self.death = child, death
         # The jobs given back so far.
         self.ids: set[int] = set()
         # Runs whose outcome is stored, until take_killed() returns them.

@@ -385,22 +385,22 @@ class Supervisor:
 
     # KeeperEvents: called by the keeper, in its thread.
 
-    def is_stopped(self, owner: ChildProcess) -> bool:
-        return owner.is_stopped()
+    def is_stopped(self, child: ChildProcess) -> bool:
+        return child.is_stopped()
 
     def renewed(
-        self, owner: ChildProcess, token: UUID, ids: set[int], at: float
+        self, child: ChildProcess, token: UUID, ids: set[int], at: float
     ) -> None:
-        owner.tell({"do": "renewed", "token": token.hex, "ids": list(ids), "at": at})
+        child.tell({"do": "renewed", "token": token.hex, "ids": list(ids), "at": at})
 
-    def lost(self, owner: ChildProcess, token: UUID, ids: set[int], why: str) -> None:
-        owner.tell({"do": "lost", "token": token.hex, "ids": list(ids), "why": why})
+    def lost(self, child: ChildProcess, token: UUID, ids: set[int], why: str) -> None:
+        child.tell({"do": "lost", "token": token.hex, "ids": list(ids), "why": why})
 
-    def cancelled(self, owner: ChildProcess, token: UUID, ids: set[int]) -> None:
-        owner.tell({"do": "cancel", "token": token.hex, "ids": list(ids)})
+    def cancelled(self, child: ChildProcess, token: UUID, ids: set[int]) -> None:
+        child.tell({"do": "cancel", "token": token.hex, "ids": list(ids)})
 
-    def settled(self, owner: ChildProcess, killed: KilledRun) -> None:
-        self._do(partial(self._killed_settled, owner, killed))
+    def settled(self, child: ChildProcess, killed: KilledRun) -> None:
+        self._do(partial(self._killed_settled, child, killed))
 
-    def given_back(self, owner: ChildProcess, ids: set[int]) -> None:
-        self._do(partial(self._given_back, owner, ids))
+    def given_back(self, child: ChildProcess, ids: set[int]) -> None:
+        self._do(partial(self._given_back, child, ids))

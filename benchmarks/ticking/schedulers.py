@@ -13,7 +13,7 @@ from django_leasequeue import clock
 SECOND = timedelta(seconds=1)
 
 
-class Crew:
+class Schedulers:
     """So many processes, in the environment `env`; `close()` ends them."""
 
     def __init__(self, count, env):
