@@ -12,8 +12,8 @@ from asgiref.sync import sync_to_async
 from django.db import connections, transaction
 
 
-async def adispatch(method):
-    await method.adispatch(7, 8)
+async def adispatch(task):
+    await task.adispatch(7, 8)
     await sync_to_async(connections.close_all)()  # of the loop's own thread
 
 
@@ -25,7 +25,7 @@ def main(routed):
     from tests.tasks import add
 
     jobs = Job.objects if routed else Job.objects.using("other")
-    method = add if routed else add.using(database="other")
+    task = add if routed else add.using(database="other")
 
     def claim(alone=False):
         token = uuid.uuid4()
@@ -41,8 +41,8 @@ def main(routed):
     settle()
     assert jobs.dispatch(add, [1, 2], dedup=Dedup("k", ttl=60)).added
     assert len(jobs.dispatch_many([add.spec(1, 2), add.spec(3, 4)])) == 2
-    method.dispatch(5, 6)
-    asyncio.run(adispatch(method))
+    task.dispatch(5, 6)
+    asyncio.run(adispatch(task))
     with transaction.atomic(using="other"):
         assert not jobs.dispatch(add, [1, 2], dedup="k").added
         jobs.dispatch_many([add.using(dedup="j").spec(1, 2)])

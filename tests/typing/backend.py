@@ -29,7 +29,7 @@ def contextual(context: TaskContext[Any, Any], order_id: int) -> str:
     return ""
 
 
-def doors() -> None:
+def methods() -> None:
     assert_type(of_django.using(priority=5).enqueue(7).return_value, str)
     assert_type(of_backend.enqueue(7).return_value, str)
     later = of_backend.using(dedup="x", meta={"by": "ann"}, priority=5)

@@ -2,8 +2,8 @@
 
 Leases are grouped by token: one claim, one token, any number of jobs. A token comes in before
 its claim is sent, gets its jobs, loses them as they finish, and goes with the last one, or
-when the child that runs its jobs is let go. With
-`--in-process` None stands for the child. OrphanedJobs has what a child left.
+when the child that runs its jobs is let go. With `--in-process` None stands for the child.
+OrphanedJobs has what a child left.
 """
 
 import threading
