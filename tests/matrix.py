@@ -103,6 +103,11 @@ PER_DATABASE = _files(
     "background_schedules",
     "idle_watch",
 )
+# What SQLite skips or can't show, and one server is enough for: pools, sessions and their limits,
+# and a transaction that goes on after a statement was refused.
+ON_POSTGRES = _files(
+    "database", "change", "database_limits", "locks_refusals", "pool", "sessions"
+)
 # What differs between Djangos but meets no more of a database than a row that is stored and
 # read: commands, and Django's own tasks.
 PER_DJANGO = _files(
@@ -162,6 +167,8 @@ def usual(database):
     if kind_of(database) == "postgres":
         races = [RACES]
     parts = {"races": races, "statements": [*STATEMENTS, *PER_DATABASE]}
+    if kind_of(database) == "postgres":
+        parts["statements"] += ON_POSTGRES
     if kind_of(database) != "mariadb":
         parts["kills"] = LOST_SERVERS
     return parts
