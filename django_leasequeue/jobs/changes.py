@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, assert_never
 from django.db.models import (
     Case,
     F,
+    Func,
     QuerySet,
     SmallIntegerField,
     TextField,
@@ -146,11 +147,25 @@ def progress_of(group: list[tuple[ClaimedJob, Outcome]]) -> Any:
 def _by_job(texts: dict[int, str | None]) -> Any:
     """Return one expression for the texts of jobs by id; a text that is None becomes NULL."""
     if len(set(texts.values())) > 1:
-        known = [(pk, text) for pk, text in texts.items() if text is not None]
-        whens = (When(pk=pk, then=Value(text)) for pk, text in known)
-        return Case(*whens, output_field=TextField())
+        return _TextByKey(texts)
     [text] = set(texts.values())
     return None if text is None else Value(text, output_field=TextField())
+
+
+class _TextByKey(Func):
+    """The text that belongs to the row's primary key, else NULL.
+
+    Django takes longer to compile a When() than a worker takes to run a short job.
+    """
+
+    def __init__(self, texts: dict[int, str | None]) -> None:
+        super().__init__(F("pk"), output_field=TextField())
+        self._texts = {pk: text for pk, text in texts.items() if text is not None}
+
+    def as_sql(self, compiler: Any, connection: Any, *_: Any, **__: Any) -> Any:
+        key, _ = compiler.compile(self.source_expressions[0])
+        cases = " ".join(f"WHEN {int(pk)} THEN %s" for pk in self._texts)
+        return f"CASE {key} {cases} END", [*self._texts.values()]
 
 
 # What follows a run without an outcome, and what ends or restarts a job

@@ -170,3 +170,9 @@ def test_the_newest_are_kept():
 )
 def test_what_nobody_of_ours_wrote(text):
     assert changes.read(text) == [] == changes.read(None)
+
+
+def test_django_compiles_no_expression_for_each_job_of_an_update():
+    """That would take most of the time of short jobs that report progress."""
+    few, many = (changes._by_job({pk: str(pk) for pk in range(n)}) for n in (2, 200))
+    assert len(list(many.flatten())) == len(list(few.flatten()))
