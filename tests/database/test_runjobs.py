@@ -717,9 +717,13 @@ def test_151_changed_code_is_used_at_once(worker_process, tmp_path):
         eventually(lambda: process.output.count("is ready as worker") == 2)
         save(source.format(2))
         process.wait_for("changing_tasks.py has changed")
+        # Until an old child has heard of it, it may claim the next job.
+        left = "takes no more jobs: the code has changed"
+        eventually(lambda: process.output.count(left) == 2)
         assert asked() == 2
         eventually(lambda: process.output.count("is ready as worker") == 4)
         save("import no_such_module")
+        eventually(lambda: process.output.count(left) == 4)
         process.wait_for("It is tried again once it has changed.")
         save(source.format(3))
         assert asked() == 3
