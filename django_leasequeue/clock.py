@@ -3,7 +3,8 @@
 import math
 import time
 from datetime import datetime, timedelta
-from typing import Any
+from enum import Enum
+from typing import Any, Final, TypeAlias
 
 from django.utils import timezone
 from django.utils.translation import ngettext
@@ -56,6 +57,34 @@ def seconds(value: Duration, *, what: str, minimum: float = 0) -> float:
     if value > LONGEST:
         raise ValueError(f"{what} must be at most {LONGEST:,.0f} seconds (a century).")
     return float(value)
+
+
+# --- The options `timeout` and `expires`
+
+
+class Inherit(Enum):
+    """The default of options for which None means "off"."""
+
+    INHERIT = "inherit"
+
+    def __repr__(self) -> str:
+        return self.name
+
+
+INHERIT: Final = Inherit.INHERIT
+# What a dispatch takes as `timeout` and as `expires`.
+Timeout: TypeAlias = Duration | Inherit | None
+Expires: TypeAlias = Duration | datetime | Inherit | None
+
+
+def check_limit(option: str, value: Duration | None) -> float | None:
+    """Return a limit of time in seconds, or None; raise unless it is a positive duration."""
+    if value is None:
+        return None
+    limit = seconds(value, what=option)
+    if limit == 0:
+        raise ValueError(f"{option} must be more than 0 seconds; None is no limit.")
+    return limit
 
 
 # --- Instants and spans as people read them, and as JSON has them

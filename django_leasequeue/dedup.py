@@ -4,12 +4,13 @@ Here too: the checks of values that every database has to store, such as names o
 """
 
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Any, Literal
 
 from django.db import models
 from django.db.models import F, Q
+from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
 from django_leasequeue.clock import Duration, seconds
@@ -104,12 +105,29 @@ def as_dedup(wanted: str | Dedup | None) -> Dedup | None:
 
 
 def with_window(rows: models.QuerySet[Any]) -> models.QuerySet[Any]:
-    """Return jobs with `in_window`: whether their dedup window lasts, by the database's clock."""
-    return rows.annotate(in_window=Q(dedup_until__gt=db.DatabaseNow()))
+    """Return jobs with `in_window`: whether their dedup window lasts; and `has_expired`."""
+    return rows.annotate(
+        in_window=Q(dedup_until__gt=db.DatabaseNow()), has_expired=expired()
+    )
+
+
+def expired() -> Q:
+    """Return the condition that a job has expired, whether it is cancelled yet or not."""
+    end = Coalesce("finished_at", db.DatabaseNow(), output_field=models.DateTimeField())
+    return Q(started_at__isnull=True, expires_at__isnull=False, expires_at__lte=end)
+
+
+def has_expired(job: Any, now: datetime) -> bool:
+    """Return expired() for an instance. `now`: the database's time."""
+    if job.expires_at is None or job.started_at is not None:
+        return False
+    return job.expires_at <= (job.finished_at or now)
 
 
 def holds(owner: Any) -> bool:
     """Whether the owner of an id still holds it; `owner` comes from `with_window`."""
+    if owner.has_expired:
+        return False
     if owner.in_window or owner.dedup_hold == "removed":
         return True
     return owner.dedup_hold == "finished" and owner.status not in FINAL

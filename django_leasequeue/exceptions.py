@@ -114,7 +114,7 @@ class JobFailed(NoResult):
 class JobWasCancelled(NoResult):
     """The awaited job was cancelled. Not JobCancelled, which would cancel the job that waits.
 
-    `reason`: what its own task said if that has cancelled it, else "".
+    `reason`: what its own task said if that has cancelled it, "expired" if it expired, else "".
     """
 
     def __init__(self, job_id: int, reason: str = "") -> None:

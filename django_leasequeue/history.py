@@ -56,6 +56,8 @@ class Kind(StrEnum):
     RERUN_ASKED = "rerun_asked"
     CANCEL_REQUESTED = "cancel_requested"
     SUPERSEDED = "superseded"
+    EXPIRES = "expires"
+    EXPIRED = "expired"
     SUCCEEDED = "succeeded"
     FAILED = "failed"
     CANCELLED = "cancelled"
@@ -185,6 +187,16 @@ def begun(job: Any, now: datetime) -> Iterator[Event]:
         sentence = _("Another run was asked for: it begins when this one ends.")
         yield Event(job.last_suppressed_at, Kind.RERUN_ASKED, sentence)
     yield from _due(job, now)
+    if job.status == Status.PENDING and job.expires_at and job.started_at is None:
+        if job.expires_at <= now:
+            yield _expired(max(job.expires_at, job.created_at))
+        else:
+            sentence = _("It expires then, unless it has started.")
+            yield Event(job.expires_at, Kind.EXPIRES, sentence)
+
+
+def _expired(at: datetime | None) -> Event:
+    return Event(at, Kind.EXPIRED, _("Expired before it started."))
 
 
 def _dispatched(job: Any) -> Event:
@@ -209,6 +221,8 @@ def _dispatched(job: Any) -> Event:
 
 
 def _due(job: Any, now: datetime) -> Iterator[Event]:
+    if job.expires_at and job.started_at is None and job.expires_at <= job.run_at:
+        return  # it expires before its time comes
     if job.run_at > now and job.status == Status.PENDING:
         sentence = _("It is to run again then.") if job.claims else _("It is due then.")
         yield Event(job.run_at, Kind.DUE, sentence)
@@ -236,6 +250,8 @@ def by_hand(job: Any) -> Iterator[Event]:
         asked = asked or kind == changes.CANCEL_REQUESTED
         if kind == changes.RELEASED:
             yield Event(at, Kind.RELEASED, _released(data), data=data)
+        elif kind == changes.EXPIRED:
+            yield _expired(at)
         elif kind in _words():
             plain, with_name = _words()[kind]
             words = {"by": data.get("by"), "was": _former(job, data.get("was"))}

@@ -18,11 +18,11 @@ from django.db import Error, models, router
 from django.db.models import QuerySet
 
 from django_leasequeue import db, jobs
-from django_leasequeue.clock import Duration
+from django_leasequeue.clock import INHERIT, Duration, Expires, Timeout
 from django_leasequeue.concurrency import Concurrency, slots
 from django_leasequeue.dedup import Dedup, DispatchOutcome
 from django_leasequeue.exceptions import WaitTimeout
-from django_leasequeue.jobs import causes, groups, lease, steps
+from django_leasequeue.jobs import causes, expiry, groups, lease, steps
 from django_leasequeue.jobs.cancel import CancelResult, requested
 from django_leasequeue.jobs.change import ChangeKeywords, ChangeResult
 from django_leasequeue.jobs.claim import Claim
@@ -152,6 +152,8 @@ class JobQuerySet(VerbQuerySet["Job"]):
         dedup: str | Dedup | None = None,
         after_group: str | None = None,
         concurrency: str | Concurrency | None = None,
+        timeout: Timeout = INHERIT,
+        expires: Expires = INHERIT,
     ) -> Dispatch:
         """Store a job, or find the one that holds its dedup id, in the caller's transaction.
 
@@ -162,6 +164,10 @@ class JobQuerySet(VerbQuerySet["Job"]):
         the caller's own. `dedup`: an id or a Dedup. `after_group`: the job starts once no job
         of this group waits or runs. `concurrency`: a key, of which one job runs at a time, or
         a Concurrency, instead of the task's own.
+
+        `timeout`: seconds or a timedelta that a run may take. `expires`: seconds or a timedelta
+        from now, or an aware datetime; a job that has not started by then is cancelled. Both are
+        the task's if left out, and None switches them off.
 
         Returns (job, outcome). Raises TypeError or ValueError for arguments that don't fit,
         UnknownTask, UndiscoverableTask, DedupConflict if another task's job holds the id,
@@ -181,6 +187,8 @@ class JobQuerySet(VerbQuerySet["Job"]):
             dedup,
             after_group,
             concurrency,
+            timeout=timeout,
+            expires=expires,
         )
         prepared = prepare_job(spec)
         rows = self._rows()
@@ -269,7 +277,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         locked until that ends, and a rollback undoes the retry. Raises the database's error
         if passing trouble does not pass within 10 s.
         """
-        return jobs.retry.retry(*self._chosen())
+        return jobs.retry.retry(*self._chosen_after_expiry())
 
     @queryset_only
     async def aretry(self) -> RetryResult:
@@ -284,7 +292,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         All else that holds a job back still does: a pause of its queue, other jobs of its
         concurrency key, a group. Only on a queryset.
         """
-        return jobs.retry.run_now(*self._chosen())
+        return jobs.retry.run_now(*self._chosen_after_expiry())
 
     @queryset_only
     async def arun_now(self) -> RunNowResult:
@@ -322,7 +330,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
             kwargs=kwargs,
             max_attempts=max_attempts,
         )
-        return jobs.change.change(*self._chosen(), wanted)
+        return jobs.change.change(*self._chosen_after_expiry(), wanted)
 
     @queryset_only
     async def achange(self, **wanted: Unpack[ChangeKeywords]) -> ChangeResult:
@@ -580,6 +588,15 @@ class JobQuerySet(VerbQuerySet["Job"]):
     def _chosen(self) -> tuple[models.QuerySet["Job"], list[int]]:
         self._refuse_combined()
         return super()._chosen()
+
+    def _chosen_after_expiry(self) -> tuple[models.QuerySet["Job"], list[int]]:
+        """Return _chosen(), after cancelling expired jobs that no worker has cancelled yet."""
+        self._refuse_combined()
+        rows = self._everything()
+        mine = self if self.query.is_sliced else self.order_by()
+        found = dict(mine.using(rows.db).values_list("pk", "expires_at"))
+        expiry.cancel_among(rows, [pk for pk, at in found.items() if at is not None])
+        return rows, sorted(found)
 
     def _refuse_combined(self) -> None:
         if self.query.combinator:

@@ -12,6 +12,7 @@ from django_leasequeue.db import DatabaseNow, errors
 from django_leasequeue.db import statements as job_statements
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
+from django_leasequeue.models.job import Expiry
 from django_leasequeue.tasks import registry
 from tests.factories import JobFactory
 from tests.helpers import eventually, in_thread, new_connection, paused
@@ -76,6 +77,12 @@ def outrun_by_its_lease(hold, work):
             return job, result
         Job.objects.all().delete()
     raise AssertionError(f"Its row was not locked within {seconds} s")
+
+
+def expire(*jobs):
+    """Move the expiry of these jobs into the past, for all connections."""
+    Job.objects.filter(pk__in=ids(jobs)).update(expires_at=DatabaseNow(-1))
+    Expiry.objects.filter(pk__in=ids(jobs)).update(check_at=DatabaseNow(-1))
 
 
 def row(job, using="default"):

@@ -63,6 +63,7 @@ STATEMENTS = _files(
     "dispatch",
     "dispatch_ids",
     "dispatch_many",
+    "expiry",
     "fields",
     "lease_force",
     "groups",

@@ -23,7 +23,7 @@ from django_leasequeue.admin.base import JobRow
 from django_leasequeue.admin.display import EMPTY, json_text, pretty, sentence
 from django_leasequeue.clock import local_time, span
 from django_leasequeue.concurrency import slots
-from django_leasequeue.dedup import holds, with_window
+from django_leasequeue.dedup import has_expired, holds, with_window
 from django_leasequeue.history import LONGEST_RESULT
 from django_leasequeue.models import GroupWait, Job, Step
 from django_leasequeue.states import AWAITS_GROUP, AWAITS_SLOT, FINAL, Status
@@ -57,6 +57,8 @@ def timing(job: JobRow) -> Any:
     By the database's clock.
     """
     now = job.read_at
+    if job.expires_at is not None and has_expired(job, now):
+        return _time_span(job.expires_at, _("expired"), local_time(job.expires_at))
     if job.status == Status.PENDING:
         return _waiting(job, now)
     began = job.last_attempted_at
@@ -320,6 +322,8 @@ def holder(job: JobRow, site: str) -> str:
 
 def _rule(job: JobRow) -> str:
     """Return how long the job holds the id that it has, "" if it no longer holds it."""
+    if has_expired(job, job.read_at):
+        return ""
     if job.dedup_hold == "removed":
         return _("this job, as long as its row exists")
     is_awaited = job.dedup_hold == "finished" and job.status not in FINAL

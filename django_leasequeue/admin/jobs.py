@@ -119,6 +119,8 @@ class JobAdmin(DashboardAdmin, ActingAdmin):
         "priority",
         "created_at",
         "run_at",
+        "expires_at",
+        "started_at",
         "last_attempted_at",
         "finished_at",
         "blocked",

@@ -112,6 +112,7 @@ class LeaseQueueBackend(BaseTaskBackend):
         wanted: dict[str, Any] = {
             name: getattr(task, name, None) for name in ("group", "after_group", "meta")
         }
+        wanted |= getattr(task, "job_limits", None) or {}
         attempts = getattr(task, "max_attempts", None)
         if attempts is None:
             attempts = self.defaults.get("max_attempts")

@@ -162,7 +162,7 @@ def _cancel_of(job: Any) -> Cancelled | None:
     """Return how a job was cancelled; None if it was not."""
     if job.status != Status.CANCELLED:
         return None
-    return Cancelled(changes.reason_of_task(job.events))
+    return Cancelled(changes.reason_of_cancel(job.events))
 
 
 def _errors(entries: Any, pk: int, cancel: Outcome | None) -> list[TaskError]:

@@ -11,10 +11,13 @@ from django.apps import apps
 from django.core.checks import CheckMessage, Error
 from django.db import connections, router
 from django.tasks import Task
+from django.tasks.exceptions import InvalidTask
 
+from django_leasequeue.clock import INHERIT, check_limit
 from django_leasequeue.dedup import check_queue
 from django_leasequeue.imports import Place
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.job_spec import when_expired
 from django_leasequeue.tasks.options import TaskAdapter, TaskOptions
 
 if TYPE_CHECKING:
@@ -22,14 +25,16 @@ if TYPE_CHECKING:
 
 # Options of a single job, which using() may change.
 OF_JOBS = ("max_attempts", "dedup", "group", "after_group", "meta")
+# Options of the task that using() may override for a single job. None switches them off.
+LIMITS = ("timeout", "expires")
 
 
-def _option() -> Any:
-    """Return a field that is None if not given, and left out as tasks are compared.
+def _option(default: Any = None) -> Any:
+    """Return a field that is `default` if not given, and left out as tasks are compared.
 
     Tasks that differ in options alone are equal, as those are that are made of rows.
     """
-    return field(default=None, compare=False, repr=False)
+    return field(default=default, compare=False, repr=False)
 
 
 # With slots a cached property would have no place.
@@ -49,7 +54,8 @@ class LeaseTask(Task):  # type: ignore[type-arg]
     meta: dict[str, Any] | None = _option()
     max_recoveries: int | None = _option()
     backoff: Any = _option()
-    timeout: Any = _option()
+    timeout: Any = _option(INHERIT)
+    expires: Any = _option(INHERIT)
     on_timeout: str | None = _option()
     atomic: bool | None = _option()
     retention: Any = _option()
@@ -61,11 +67,16 @@ class LeaseTask(Task):  # type: ignore[type-arg]
     on_failure: Any = _option()
     on_retry: Any = _option()
     redact: Any = _option()
+    # What using() was given of LIMITS, by name.
+    job_limits: dict[str, Any] | None = _option()
 
     def using(self, **options: Any) -> Self:
-        """See django.tasks.Task.using(), and OF_JOBS. Options that are None stay as they are."""
+        """See django.tasks.Task.using(), OF_JOBS and LIMITS. Only for LIMITS is None a change."""
         given = {name: options.pop(name, None) for name in OF_JOBS}
         changes = {name: value for name, value in given.items() if value is not None}
+        if limits := {name: options.pop(name) for name in LIMITS if name in options}:
+            _check_limits(**limits)
+            changes["job_limits"] = (self.job_limits or {}) | limits
         changed: Any = super().using(**options)
         return replace(changed, **changes) if changes else changed
 
@@ -81,9 +92,22 @@ class LeaseTask(Task):  # type: ignore[type-arg]
                 raise TypeError(
                     f"{name} of using() is for enqueue(). Pass {instead}= to dispatch()."
                 )
+        for name in self.job_limits or ():
+            raise TypeError(
+                f"{name} of using() is for enqueue(). Pass {name}= to dispatch()."
+            )
         known = registry.get(self.module_path)
         defaults = getattr(self.get_backend(), "defaults", {})
         return options_of(self, defaults, known.adapter, known.place)
+
+
+def _check_limits(timeout: Any = None, expires: Any = None) -> None:
+    try:
+        check_limit("timeout", timeout)
+        if expires is not None:
+            when_expired(expires)
+    except (TypeError, ValueError) as error:
+        raise InvalidTask(str(error)) from error
 
 
 # All options but those of single jobs: they say how jobs are run. A function has one set of them,
@@ -91,7 +115,7 @@ class LeaseTask(Task):  # type: ignore[type-arg]
 OF_RUNS = tuple(
     option.name
     for option in fields(LeaseTask)[len(fields(Task)) :]
-    if option.name not in OF_JOBS
+    if option.name not in (*OF_JOBS, "job_limits")
 )
 # Options that OPTIONS of a backend may set for all of its tasks.
 FOR_ALL = frozenset({"max_attempts", *OF_RUNS} - {"aliases", "schedule"})
@@ -111,8 +135,12 @@ def options_of(
     """
     options: dict[str, Any] = {}
     for name in ("max_attempts", "dedup", *OF_RUNS):
-        value = getattr(task, name, None)
-        options[name] = defaults.get(name) if value is None else value
+        left_out = INHERIT if name in LIMITS else None
+        value = getattr(task, name, left_out)
+        if value is left_out:
+            value = defaults.get(name, left_out)
+        if value is not left_out:
+            options[name] = value
     return TaskOptions(
         name=task.module_path,
         func=task.func,
@@ -121,7 +149,7 @@ def options_of(
         priority=task.priority,
         takes_context=task.takes_context,
         adapter=adapter,
-        **{name: value for name, value in options.items() if value is not None},
+        **options,
     )
 
 

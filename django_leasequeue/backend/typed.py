@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
     from django.tasks import Task
 
+    from django_leasequeue.clock import Expires, Timeout
     from django_leasequeue.dedup import Dedup
     from django_leasequeue.tasks.job_spec import DjangoKeywords
     from django_leasequeue.tasks.options import TaskOptions
@@ -42,8 +43,10 @@ if TYPE_CHECKING:
             after_group: str | None = None,
             max_attempts: int | None = None,
             meta: Mapping[str, Any] | None = None,
+            timeout: Timeout = ...,
+            expires: Expires = ...,
         ) -> "LeaseTask[P, R]":
-            """See django.tasks.Task.using(). Options that are None stay as they are."""
+            """See backend.task.LeaseTask.using()."""
             ...
 
     @overload

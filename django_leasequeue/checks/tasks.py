@@ -84,9 +84,10 @@ def check_atomic_tasks(task: TaskOptions) -> Iterator[CheckMessage]:
     if connections[router.db_for_write(Job)].vendor != "sqlite":
         return
     most = conf.lease(task.queue) - conf.safety_buffer(task.queue)
-    if not task.atomic or (task.timeout is not None and task.timeout < most):
+    timeout = task.timeout_in(task.queue)
+    if not task.atomic or (timeout is not None and timeout < most):
         return
-    has = "no timeout" if task.timeout is None else f"a timeout of {task.timeout:g} s"
+    has = "no timeout" if timeout is None else f"a timeout of {timeout:g} s"
     yield new_message(
         "E202",
         f"The atomic task {task.name!r} has {has}. On SQLite no lease can be renewed while "

@@ -61,6 +61,10 @@ class Conf:
         """Return how often a job is run in all."""
         return of_queue("MAX_ATTEMPTS", queue)
 
+    def timeout(self, queue: str) -> float | None:
+        """Return how many seconds a run may take; None for no limit."""
+        return of_queue("TIMEOUT", queue)
+
     def backoff(self, queue: str) -> Backoff:
         """Return how long a job waits between its attempts."""
         return of_queue("BACKOFF", queue)

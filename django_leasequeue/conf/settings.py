@@ -45,6 +45,20 @@ class Duration:
 
 
 @dataclass(frozen=True, slots=True)
+class Limit:
+    """A duration of more than 0; None for no limit."""
+
+    default: None = None
+
+    def read(self, where: str, value: Any) -> float | None:
+        limit = None if value is None else Duration(0).read(where, value)
+        if limit == 0:
+            message = f"{where} must be more than 0 seconds."
+            raise WrongSetting("E004", message, "None is no limit.")
+        return limit
+
+
+@dataclass(frozen=True, slots=True)
 class Whole:
     """A whole number."""
 
@@ -165,7 +179,7 @@ class Retention:
             raise WrongSetting("E004", str(error)) from error
 
 
-Setting = Duration | Whole | WholeOrNone | Flag | Backoff | Names | Retention
+Setting = Duration | Limit | Whole | WholeOrNone | Flag | Backoff | Names | Retention
 
 
 # The keys
@@ -185,6 +199,8 @@ SETTINGS: dict[str, Setting] = {
     # Runs in all. A task may have done half of its work when it fails, so its author has to say
     # whether it can be run again.
     "MAX_ATTEMPTS": Whole(1, minimum=1),
+    # How long a run may take. Only the project knows what is too long for its tasks.
+    "TIMEOUT": Limit(),
     # The longest delay is the lease: after a failure a job waits no longer than after a crash.
     "BACKOFF": Backoff(Exponential(base=1, factor=2, max=300, jitter=0.25)),
     # People look at successes on the same day if at all. Failures stay for a month, so that they
@@ -245,6 +261,7 @@ PER_QUEUE = frozenset(
         "SAFETY_BUFFER",
         "MAX_RECOVERIES",
         "MAX_ATTEMPTS",
+        "TIMEOUT",
         "BACKOFF",
         "RETENTION",
         "CONCURRENCY",

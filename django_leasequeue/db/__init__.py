@@ -91,6 +91,7 @@ from django_leasequeue.db.statements import (
     find_holder,
     lanes,
     settle,
+    which_have_rows,
 )
 from django_leasequeue.db.timestamps import (
     DatabaseNow,

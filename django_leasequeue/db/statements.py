@@ -199,6 +199,19 @@ def _unhurried(connection: Any) -> Iterator[None]:
         driver.execute(f"PRAGMA busy_timeout = {usual}")
 
 
+def which_have_rows(*found: QuerySet[Any]) -> list[bool]:
+    """Return for each of these querysets whether it has a row, by one statement.
+
+    Each is asked for its first row, so that its order decides which index is used.
+    """
+    using = found[0].db
+    firsts = [one.values("pk")[:1].query.get_compiler(using).as_sql() for one in found]
+    columns = ", ".join(f"({sql})" for sql, _ in firsts)
+    with transaction.get_connection(using).cursor() as cursor:
+        cursor.execute(f"SELECT {columns}", [one for _, own in firsts for one in own])
+        return [pk is not None for pk in cursor.fetchone()]
+
+
 def lanes(rows: QuerySet[Any], queues: Sequence[str] | None = None) -> list[Lane]:
     """Return the lanes of the job table but for paused queues, in no particular order.
 

@@ -47,6 +47,9 @@ class Kind(StrEnum):
     RUNNING = "running"
     CANCEL_REQUESTED = "cancel_requested"
     LEASE_PAST = "lease_past"
+    # It has to start in time
+    EXPIRES = "expires"
+    EXPIRED = "expired"
     # It waits for its time
     DUE_LATER = "due_later"
     RETRY_LATER = "retry_later"
@@ -160,6 +163,12 @@ def causes_of_ended(seen: JobView) -> list[Cause]:
         if reason:
             words["reason"] = first_line(reason)
             sentence = _("Its own task cancelled it, at %(at)s: %(reason)s")
+    elif row["expires_at"] and changes.ended_by_expiry(row["events"]):
+        data |= {"reason": changes.EXPIRED, "expires_at": row["expires_at"]}
+        words["at"] = local_time(row["expires_at"])
+        sentence = _(
+            "It was cancelled because it expired: it had not started by %(at)s."
+        )
     elif asked is None:
         sentence = _("It was cancelled before it ran, at %(at)s.")
         if row["claims"]:

@@ -22,7 +22,7 @@ from django.db.models.functions import Coalesce, Concat, Right
 
 from django_leasequeue import db
 from django_leasequeue.conf import conf
-from django_leasequeue.fields import NOW
+from django_leasequeue.fields import NOW, UTCDateTimeField
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import (
     Cancelled,
@@ -37,6 +37,7 @@ from django_leasequeue.states import AWAITS_SLOT, Status
 from django_leasequeue.tasks import job_spec
 
 WORKERS_LOST = "django_leasequeue.exceptions.WorkersLost"
+_UNKNOWN_TASK = "django_leasequeue.exceptions.UnknownTask"
 # Characters of the name of a step.
 LONGEST_STEP = 255
 # The columns of a job that is not solo any more, since it has recorded something or starts anew.
@@ -91,6 +92,10 @@ def _by_outcome(job: ClaimedJob, outcome: Outcome) -> dict[str, Any]:
             }
         case Failed(error, counted):
             return {**_failure(job, error, counted), **_final(Status.FAILED)}
+        case RetryLater(delay, error, False) if (
+            error.get("exception_class") == _UNKNOWN_TASK
+        ):
+            return {**_failure(job, error, False), **not_started(), **_pending(delay)}
         case RetryLater(delay, error, counted):
             return {**_failure(job, error, counted), **_pending(delay)}
         case Snoozed(delay):
@@ -107,7 +112,7 @@ def _by_outcome(job: ClaimedJob, outcome: Outcome) -> dict[str, Any]:
         case Released(why=str(why)):
             return {**_released(job, why), "status": Status.PENDING}
         case Released():
-            return {"status": Status.PENDING}
+            return {**not_started(), "status": Status.PENDING}
         case _:
             assert_never(outcome)
 
@@ -230,6 +235,19 @@ def release_columns(
     return {**changes, "processing_until": None, "processing_token": None}
 
 
+def not_started() -> dict[str, Any]:
+    """Return the column by which a job can still expire whose task was not called after its claim.
+
+    It changes only if that claim was the job's first start.
+    """
+    first = When(expires_at__isnull=False, started_at=F("last_attempted_at"), then=None)
+    return {
+        "started_at": Case(
+            first, default=F("started_at"), output_field=UTCDateTimeField()
+        )
+    }
+
+
 def new_round() -> dict[str, Any]:
     """Return the columns that start a new round, due now, with the next arguments if there are any.
 
@@ -244,6 +262,7 @@ def new_round() -> dict[str, Any]:
         **reset_columns(),
         "rerun": False,
         "cancel_requested_at": None,
+        "expires_at": None,
         "run_at": db.DatabaseNow(),
     }
 
@@ -363,6 +382,7 @@ LONGEST_REASON = (500, 1500)
 CANCELLED = "cancelled"
 CANCEL_REQUESTED = "cancel_requested"
 SUPERSEDED = "superseded"
+EXPIRED = "expired"
 RETRIED = "retried"
 MADE_DUE = "made_due"
 # With what it was before, by column, as `was`.
@@ -435,6 +455,16 @@ def reason_of_task(events: Any) -> str | None:
     last = entries[-1] if entries else {}
     reason = last.get("reason") if last.get("kind") == CANCELLED else None
     return reason if isinstance(reason, str) else None
+
+
+def ended_by_expiry(events: Any) -> bool:
+    """Whether a cancelled job was cancelled because it expired. `events`: the column of its row."""
+    return any(entry["kind"] == EXPIRED for entry in read(events)[-1:])
+
+
+def reason_of_cancel(events: Any) -> str | None:
+    """Return the reason that callers get who want the result of a cancelled job, if it has one."""
+    return EXPIRED if ended_by_expiry(events) else reason_of_task(events)
 
 
 def without_data(events: Any, hidden: str) -> Any:

@@ -1,6 +1,7 @@
 """Claim: a worker takes pending jobs that are due; from then on they run, on its lease.
 
-Before that, running jobs whose lease is past become pending again.
+Before that, running jobs whose lease is past become pending again, and jobs that have expired
+are cancelled.
 
 A claim goes lane by lane in claim order. It reads and locks rows through the claim index,
 passing over those that are locked (SKIP LOCKED), and updates what it has locked; on SQLite
@@ -48,6 +49,7 @@ from django_leasequeue import clock, db
 from django_leasequeue.concurrency import slots
 from django_leasequeue.concurrency.admission import Admission, MissingSlots
 from django_leasequeue.conf import conf
+from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.changes import release_columns, rows_to_release
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.queues import QueueSelection
@@ -77,6 +79,8 @@ class Claim(NamedTuple):
     due_in: float | None
     solo_due: bool = False
     keyed: bool = False
+    # Whether expired jobs may be left to cancel: the next claim should look again.
+    more_expired: bool = False
 
 
 def claim(
@@ -92,7 +96,9 @@ def claim(
     """Take up to `limit` jobs for `worker` under `token`, and return them.
 
     `solo`: whether to take solo jobs, or all others. `expired`: whether to look first for
-    leases that are past. `since`: None for a fresh token. If the answer to a claim was lost,
+    leases that are past, and for jobs that have expired.
+
+    `since`: None for a fresh token. If the answer to a claim was lost,
     the time by `clock.now()` at which it was first sent: then the jobs that it took are
     returned, as far as their leases last, and no others are taken. Raises the database's
     error if passing trouble does not pass within 5 s.
@@ -101,7 +107,12 @@ def claim(
         found = db.retry_transient(rows.db, RERUN_FOR, db.claimed_rows, rows, token)
         claimed = _jobs(found, selection, token, worker, since)
         return Claim([job for job in claimed if job.is_held], 0.0)
-    take = partial(_claim, rows, selection, limit, token, worker, expired, solo)
+
+    def take() -> Claim:
+        more = expired and _end_overdue(rows, selection)
+        done = _claim(rows, selection, limit, token, worker, expired, solo)
+        return done._replace(due_in=0.0, more_expired=True) if more else done
+
     return db.retry_transient(rows.db, RERUN_FOR, take)
 
 
@@ -114,8 +125,6 @@ def _claim(
     expired: bool,
     solo: bool,
 ) -> Claim:
-    if expired:
-        release_expired(rows, selection)
     sent_at = clock.now()
     wanted = None if selection.takes_all else selection.named
     lanes = sorted(
@@ -148,6 +157,12 @@ def _claim(
         if not db.is_refusal(error, transaction.get_connection(rows.db)):
             raise
         found, keyed = _around_refusals(rows, limit, steps, unwritable), False
+    if expired and not found and not keyed:
+        # An expired job without a planned check, as from a fixture, would stay due for ever.
+        for step in steps:
+            heads = _due(rows, step, unwritable).values_list("pk", "expires_at")
+            if ids := [pk for pk, at in heads[: expiry.ROWS] if at is not None]:
+                expiry.cancel_among(rows, ids)
     if unwritable and not found:
         # These are left alone, so they must not count as due.
         waits = [wait for wait in waits if wait > 0]
@@ -202,9 +217,9 @@ def claim_job(
     """Take the job of this id for `worker` if it is pending, due or not, and return it.
 
     A caller that names a job wants that one: it is taken from a paused queue too, and before
-    jobs of its concurrency key that have waited longer. Returns None if it is not pending,
-    waits for something other than a slot, has no free slot, or has its row locked by another
-    transaction. Raises the database's error if passing trouble does not pass within 5 s.
+    jobs of its concurrency key that have waited longer. Returns None if it is not pending, has
+    expired, waits for something other than a slot, has no free slot, or has its row locked by
+    another transaction. Raises the database's error if passing trouble does not pass within 5 s.
     """
     return db.retry_transient(rows.db, RERUN_FOR, _claim_job, rows, pk, token, worker)
 
@@ -270,8 +285,11 @@ def _jobs(
     return [job for *_, job in claimed]
 
 
-def release_expired(rows: QuerySet[Any], selection: QueueSelection) -> None:
-    """Make running jobs pending whose lease is past; cancel those for which that was asked."""
+def _end_overdue(rows: QuerySet[Any], selection: QueueSelection) -> bool:
+    """Release jobs whose lease is past, and cancel expired ones; return whether more have expired.
+
+    One statement if there is nothing to do.
+    """
     if selection.takes_all:
         chosen = ~Q(queue__in=selection.exclude) if selection.exclude else Q()
     else:
@@ -279,9 +297,15 @@ def release_expired(rows: QuerySet[Any], selection: QueueSelection) -> None:
     past = rows.filter(status=Status.RUNNING, processing_until__lte=db.DatabaseNow())
     lost = past.filter(db.without_index(chosen, using=rows.db))
     lost = lost.order_by("processing_until", "id")
-    if lost.values_list("pk", flat=True)[:1]:
+    checks = rows.model._meta.apps.get_model("leasequeue", "Expiry").objects.using(
+        rows.db
+    )
+    due = checks.filter(check_at__lte=db.DatabaseNow()).order_by("check_at")
+    any_lost, any_due = db.which_have_rows(lost, due)
+    if any_lost:
         parts = db.apart_if_refused(lost, partial(_recover, rows), _RECOVERED)
         slots.wake_waiting(rows, sum(parts, Counter()))
+    return any_due and expiry.sweep(rows)
 
 
 def _recover(rows: QuerySet[Any], lost: QuerySet[Any]) -> Counter[str]:

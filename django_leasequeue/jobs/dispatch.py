@@ -28,6 +28,7 @@ from django_leasequeue.jobs.insert import (
     cancel_older,
     insert,
     insert_many,
+    store_expiries,
     store_group_waits,
 )
 from django_leasequeue.tasks.job_spec import PreparedJob
@@ -60,6 +61,11 @@ def dispatch(rows: QuerySet[Any], wanted: PreparedJob) -> tuple[Any, DispatchOut
     if wanted.after_group is not None or wanted.supersedes:
         # The row of its wait is written, and older jobs are cancelled, in the same transaction.
         return dispatch_many(rows, [wanted])[0]
+    if wanted.expires is not None:
+        # So is the check of its expiry.
+        return dispatch_many(rows, [wanted])[0]
+    if wanted.sqlite_problem and not db.has_row_locks(rows):
+        raise ValueError(wanted.sqlite_problem)
     if wanted.dedup is None:
         job = db.retry_transient(rows.db, TIME_LIMIT, insert, rows, wanted)
         return job, DispatchOutcome.ADDED
@@ -123,7 +129,7 @@ def _decide_locked(
             answer = duplicates.action_for(wanted, owner)
             duplicates.write_locked(rows, owner, answer)
             return owner, answer.outcome
-        duplicates.release_ids(rows, [owner.pk])
+        duplicates.release_ids(rows, [owner])
     return insert(rows, wanted), DispatchOutcome.ADDED
 
 
@@ -140,6 +146,9 @@ def dispatch_many(
     """
     if not wanted:
         return []
+    for one in wanted:
+        if one.sqlite_problem and not db.has_row_locks(rows):
+            raise ValueError(one.sqlite_problem)
     keyed = [one for one in wanted if one.key is not None]
     if keyed:
         return retry_until_decided(partial(_pass_many, rows, wanted), rows, keyed)
@@ -152,6 +161,7 @@ def _insert_all(
     with db.write_transaction(rows):
         jobs = insert_many(rows, wanted, [0] * len(wanted))
         store_group_waits(rows, wanted, jobs)
+        store_expiries(rows, wanted, jobs)
         cancel_older(rows, wanted, jobs)
     return [(job, DispatchOutcome.ADDED) for job in jobs]
 
@@ -186,7 +196,7 @@ def _pass_many(
         holders = {key: owner for key, owner in owned.items() if dedup.holds(owner)}
         check_tasks(holders, wanted, keys)
         duplicates.release_ids(
-            rows, [owner.pk for key, owner in owned.items() if key not in holders]
+            rows, [owner for key, owner in owned.items() if key not in holders]
         )
         done = _insert_new(rows, wanted, keys, holders)
         skipped: Counter[int] = Counter()
@@ -198,6 +208,8 @@ def _pass_many(
                     skipped[owner.pk] += 1
                 elif key in locked:
                     duplicates.write_locked(rows, owner, answer)
+                    if "expires_at" in answer.columns:
+                        store_expiries(rows, [wanted[place]], [owner])
                 else:
                     duplicates.write_on_commit(rows, owner, answer)
         duplicates.count_many(rows, skipped, locked={one.pk for one in locked.values()})
@@ -215,6 +227,7 @@ def _insert_new(
     new_ones = [wanted[place] for place in order]
     jobs = insert_many(rows, new_ones, [len(firsts[place]) for place in order])
     store_group_waits(rows, new_ones, jobs)
+    store_expiries(rows, new_ones, jobs)
     cancel_older(rows, new_ones, jobs)
     done = {}
     for place, job in zip(order, jobs, strict=True):

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 from django.db.models import F, Q, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.dedup import DispatchOutcome, released
+from django_leasequeue.dedup import DispatchOutcome, expired, released
 from django_leasequeue.exceptions import DedupConflict, UnknownTask
-from django_leasequeue.jobs import changes
+from django_leasequeue.jobs import changes, expiry
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import PreparedJob
@@ -83,6 +83,8 @@ def action_for(wanted: PreparedJob, owner: Any) -> DuplicateAction:
         outcome = DispatchOutcome.REPLACED
         columns |= {"args": wanted.values["args"], "kwargs": wanted.values["kwargs"]}
         columns |= _key_columns(wanted, owner)
+        # The new arguments are good for as long as their own dispatch says.
+        columns["expires_at"] = wanted.expires_at
         if owner.claims and owner.steps.filter(round=owner.round).exists():
             # The steps were recorded with the old arguments.
             columns |= changes.reset_columns()
@@ -215,6 +217,8 @@ def same_id(owner: Any) -> Q:
 def still_holding(owner: Any) -> Q:
     """Return the condition that the holder is as it was read, and still holds its id."""
     same = same_id(owner) & Q(status=owner.status, claims=owner.claims)
+    if owner.expires_at is not None:
+        same &= ~expired()
     if owner.dedup_hold == "removed":
         return same
     if owner.dedup_hold == "finished" and owner.status not in FINAL:
@@ -222,6 +226,7 @@ def still_holding(owner: Any) -> Q:
     return same & Q(dedup_until__gt=db.DatabaseNow())
 
 
-def release_ids(rows: QuerySet[Any], ids: list[int]) -> None:
+def release_ids(rows: QuerySet[Any], owners: list[Any]) -> None:
     """Take the dedup ids from jobs that hold them no longer, and that the caller has locked."""
-    db.with_ids(rows, ids).update(**released())
+    expiry.cancel_owners(rows, owners)
+    db.with_ids(rows, [owner.pk for owner in owners]).update(**released())

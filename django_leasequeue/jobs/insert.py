@@ -1,6 +1,7 @@
 """Insert the rows of new jobs, and in the same transaction what goes with them.
 
-That is the groups that they wait for, and the cancel of older jobs that they supersede.
+That is the groups that they wait for, the checks of their expiry, and the cancel of older jobs
+that they supersede.
 """
 
 from collections.abc import Iterator
@@ -14,6 +15,7 @@ from django.db.models import F, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.fields import NOW
+from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.changes import SUPERSEDED, cancelled, event_by_user
 from django_leasequeue.states import AWAITS_GROUP, AWAITS_SLOT, Status
 from django_leasequeue.tasks.job_spec import PreparedJob
@@ -176,6 +178,10 @@ def _columns(wanted: PreparedJob, suppressed: int = 0) -> dict[str, Any]:
         columns["blocked"] = AWAITS_GROUP
     if wanted.dispatched_by is not None:
         columns["dispatched_by"] = wanted.dispatched_by
+    if wanted.timeout is not None:
+        columns["timeout"] = wanted.timeout
+    if wanted.expires is not None:
+        columns["expires_at"] = wanted.expires_at
     if suppressed:
         columns |= {"suppressed": suppressed, "last_suppressed_at": _NOW}
     return columns
@@ -219,6 +225,15 @@ def store_group_waits(
         model._base_manager.using(rows.db).bulk_create(
             [model(job_id=pk, group=group) for pk, group in waiting], batch_size=_WAITS
         )
+
+
+def store_expiries(
+    rows: QuerySet[Any], wanted: list[PreparedJob], jobs: list[Any]
+) -> None:
+    """Store when workers are to check whether these new jobs have expired, if any can."""
+    pairs = zip(wanted, jobs, strict=True)
+    if times := {job.pk: one.expires for one, job in pairs if one.expires is not None}:
+        expiry.plan_checks(rows, times)
 
 
 def cancel_older(

@@ -21,6 +21,7 @@ from django_leasequeue.jobs.changes import (
     BY_HAND,
     RELEASED,
     event_by_user,
+    not_started,
     release_columns,
     rows_to_release,
 )
@@ -155,7 +156,7 @@ def release(
     how the worker that ran them died, which is kept in their errors and counts as a recovery;
     None for a stop and for jobs that had not started, which counts nothing. `solo`: whether
     it ran only this one. `why`: a word for why jobs that had started are given back, which
-    their events keep.
+    their events keep. Without `death` and `why` the jobs count as not started, and can expire.
     """
     return db.retry_transient(
         rows.db, RERUN_FOR, _release, rows, token, ids, death, solo, why
@@ -195,6 +196,8 @@ def _give_back(
     locked = db.lock_available(rows_to_release(found.order_by("pk")))
     for (buffer, *_), group in _alike(locked, death, why):
         changes = release_columns(group[0], death, solo, why)
+        if death is None and why is None:
+            changes |= not_started()
         ids = {row.pk for row in group}
         released |= _written(rows, token, ids, buffer, changes)
     return [row for row in locked if row.pk in released]

@@ -6,7 +6,7 @@ happened, and another worker makes the job.
 """
 
 from copy import deepcopy
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 from django.db import IntegrityError, transaction
@@ -40,6 +40,8 @@ _OPTIONS = (
     "queue",
     "priority",
     "max_attempts",
+    "timeout",
+    "expires",
     "group",
     "meta",
     "dedup",
@@ -234,6 +236,9 @@ def prepared_job(
     wanted.made_by = {"schedule": schedule.name, "tick": tick}
     if tick is not None:
         wanted.dispatched_by = None  # the row names its schedule
+        if isinstance(wanted.expires, timedelta):
+            # A tick that was missed for longer is too late as well.
+            wanted.expires = tick + wanted.expires
     return wanted
 
 

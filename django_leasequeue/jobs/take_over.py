@@ -13,6 +13,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue import clock, db, dedup
 from django_leasequeue.jobs.actions import RERUN_FOR
+from django_leasequeue.jobs.duplicates import release_ids
 
 
 class Fate(Enum):
@@ -78,5 +79,5 @@ def take_over(rows: QuerySet[Any], queue: str, dedup_id: str) -> Answer:
         owner = locked[0]
     if dedup.holds(owner):
         return Fate.CONFLICT, owner.pk
-    db.with_ids(rows, [owner.pk]).update(**dedup.released())
+    release_ids(rows, [owner])
     return Fate.DONE, None

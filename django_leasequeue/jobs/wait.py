@@ -115,7 +115,7 @@ def have_ended(jobs: QuerySet[Any], rows: QuerySet[Any]) -> bool:
 def result_of(job: Any) -> Any:
     """Return the result of a job that has ended, or raise JobFailed or JobWasCancelled."""
     if job.status == Status.CANCELLED:
-        raise JobWasCancelled(job.pk, changes.reason_of_task(job.events) or "")
+        raise JobWasCancelled(job.pk, changes.reason_of_cancel(job.events) or "")
     if job.status == Status.FAILED:
         raise _failure(job)
     return job.result

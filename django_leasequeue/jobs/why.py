@@ -49,7 +49,7 @@ def why(rows: QuerySet[Any], pk: Any) -> list[Cause]:
     if status == Status.RUNNING:
         return causes_of_running(seen)
     if status == Status.PENDING:
-        return causes_of_pending(seen)
+        return _with_expiry(seen)
     sentence = _("Its status is “%(status)s”, which this release does not know.")
     data = {"status": status}
     return [Cause(Kind.UNKNOWN_STATUS, sentence % data, data)]
@@ -77,6 +77,21 @@ def causes_of_pending(seen: JobView) -> list[Cause]:
     if not is_due or any(cause.kind is not Kind.RUNS_ALONE for cause in found):
         return found
     return [*found, _place(seen)]
+
+
+def _with_expiry(seen: JobView) -> list[Cause]:
+    """Return that a pending job has expired; else what holds it back, and when it expires."""
+    at = seen.row["expires_at"]
+    if at is None or seen.row["started_at"] is not None:
+        return causes_of_pending(seen)
+    words, data = {"at": local_time(at)}, {"at": at}
+    if at <= seen.row["now"]:
+        sentence = _(
+            "It expired at %(at)s and can't start any more. A worker will mark it as cancelled."
+        )
+        return [Cause(Kind.EXPIRED, sentence % words, data)]
+    sentence = _("It expires at %(at)s unless it has started by then.")
+    return [*causes_of_pending(seen), Cause(Kind.EXPIRES, sentence % words, data)]
 
 
 def _later(row: dict[str, Any]) -> Cause:

@@ -13,6 +13,7 @@ from typing import Any
 
 from django_leasequeue import history
 from django_leasequeue.clock import local_time, span
+from django_leasequeue.dedup import expired
 from django_leasequeue.fields import NOW, BrokenJSON
 from django_leasequeue.history import Event
 from django_leasequeue.jobs.causes import Kind
@@ -68,7 +69,10 @@ def add_list_arguments(parser: ArgumentParser) -> None:
 def list_jobs(console: Console) -> str | None:
     """Print the list."""
     limit = console.arguments["limit"]
-    found = list(with_now(chosen(console)).values(*_COLUMNS, "now")[: limit + 1])
+    listed = with_now(chosen(console)).annotate(has_expired=expired())
+    found = list(
+        listed.values(*_COLUMNS, "now", "expires_at", "has_expired")[: limit + 1]
+    )
     rows = found[:limit]
     if console.wants_json:
         console.json([{name: row[name] for name in _COLUMNS} for row in rows])
@@ -98,6 +102,8 @@ def _job_cells(row: dict[str, Any]) -> tuple[Any, ...]:
 
 def _when(row: dict[str, Any]) -> str:
     """Return since or until when the row is as it is."""
+    if row["has_expired"]:
+        return f"expired {_ago(row, 'expires_at')} ago"
     if row["status"] in FINAL:
         return f"{_ago(row, 'finished_at')} ago"
     if row["status"] == Status.RUNNING:
@@ -198,6 +204,8 @@ def show_job(console: Console) -> str | None:
         timeline = [event.as_dict() for event in events]
         console.json({**columns, "steps": steps, "timeline": timeline})
         return None
+    if job.timeout == 0:
+        columns["timeout"] = "no limit"
     console.screen.facts(
         (field.name, _shown(columns[field.name]))
         for field in _fields()

@@ -39,6 +39,7 @@ _TASK_OPTIONS = TaskOptions.__dataclass_fields__.keys() - {
     "module",
     "place",
     "adapter",
+    "inherits_timeout",
 }
 # Of these a dispatch has at most one.
 _TIME = frozenset({"delay", "run_at"})
@@ -223,9 +224,10 @@ def task(
     parameter is the run's context. `dedup`: an id or Dedup, or a callable of the arguments
     that returns one. `concurrency`: a key such as "tenant:{tenant_id}", of which one job
     runs at a time, or a Concurrency for more. `timeout`: seconds or a timedelta that a run
-    may take, by default without limit; then JobTimeout is raised in the task, and if the task
-    goes on, its process is killed. `on_timeout`: "retry" makes that a failed attempt, "fail"
-    the job's end.
+    may take, by default the setting TIMEOUT, None for no limit; then JobTimeout is raised in the
+    task, and if the task goes on, its process is killed. `on_timeout`: "retry" makes that a failed
+    attempt, "fail" the job's end. `expires`: seconds or a timedelta from its dispatch after which
+    a job that has not started is cancelled.
     `retention`: how long its finished jobs are kept, as the setting RETENTION.
     `retry_on`: only these exceptions are retried, by default all; `discard_on`: these fail the job
     at once. `on_success`, `on_failure`, `on_retry`: called once the job has succeeded, has failed

@@ -13,7 +13,15 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias, TypedDict
 
-from django_leasequeue.clock import Duration, seconds
+from django_leasequeue import db
+from django_leasequeue.clock import (
+    INHERIT,
+    Duration,
+    Expires,
+    Timeout,
+    check_limit,
+    seconds,
+)
 from django_leasequeue.concurrency import (
     Concurrency,
     as_concurrency,
@@ -67,6 +75,8 @@ class JobSpec(NamedTuple):
     dedup: str | Dedup | None = None
     after_group: str | None = None
     concurrency: str | Concurrency | None = None
+    timeout: Timeout = INHERIT
+    expires: Expires = INHERIT
 
 
 # What a dispatch takes beside the task and its arguments.
@@ -97,6 +107,18 @@ class PreparedJob:
     supersedes: bool = False
     # The origin of the dispatch, if it is known.
     dispatched_by: str | None = None
+    # The column of that name: None unless the dispatch gave one, 0 for no limit.
+    timeout: float | None = None
+    # When it expires; a timedelta counts from the database's now.
+    expires: datetime | timedelta | None = None
+    # Why SQLite can't take it, if so.
+    sqlite_problem: str | None = None
+
+    @property
+    def expires_at(self) -> Any:
+        """The value or expression for the column of that name."""
+        when = self.expires
+        return db.DatabaseNow(when) if isinstance(when, timedelta) else when
 
     @property
     def rules(self) -> Dedup:
@@ -160,6 +182,10 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
     }
     delay, run_at = when_due(spec.delay, spec.run_at)
     size = len(texts["args"]) + len(texts["kwargs"]) + len(texts["meta"])
+    timeout = None
+    if spec.timeout is not INHERIT:
+        timeout = check_limit("timeout", spec.timeout) or 0.0
+    expires = task.expires if spec.expires is INHERIT else spec.expires
     return PreparedJob(
         values,
         texts,
@@ -170,6 +196,9 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         after_group=_after_group(spec),
         supersedes=concurrency is not None and concurrency.supersedes,
         dispatched_by=current_origin(),
+        timeout=timeout,
+        expires=None if expires is None else when_expired(expires, run_at or delay),
+        sqlite_problem=_sqlite_problem(task, queue, timeout) if task.atomic else None,
     )
 
 
@@ -267,6 +296,43 @@ def when_due(
     return timedelta(seconds=wait), None
 
 
+def when_expired(
+    expires: Duration | datetime, due: datetime | timedelta = AT_ONCE
+) -> datetime | timedelta:
+    """Return `expires`, checked, as an instant or a time from now. `due`: run_at, or the delay."""
+    if isinstance(expires, datetime):
+        try:
+            at = UTCDateTimeField().to_python(expires)
+        except OverflowError:
+            raise ValueError(f"expires {expires} does not exist in UTC.") from None
+        if isinstance(due, datetime) and at <= due:
+            raise ValueError(
+                "expires must be after run_at, or the job could never start."
+            )
+        return at
+    within = timedelta(seconds=check_limit("expires", expires) or 0)
+    if isinstance(due, timedelta) and within <= due:
+        raise ValueError(
+            f"The job could never start: it expires {within.total_seconds():g} s after its "
+            f"dispatch, and its delay is {due.total_seconds():g} s. Pass a longer expires, or None."
+        )
+    return within
+
+
+def _sqlite_problem(task: TaskOptions, queue: str, of_job: float | None) -> str | None:
+    """Return the problem if a dispatch lets an atomic task run for longer than a lease lasts."""
+    timeout = task.timeout_in(queue, of_job)
+    if timeout == task.timeout_in(task.queue):
+        return None  # the system check E202 covers the task's usual limit
+    most = conf.lease(queue) - conf.safety_buffer(queue)
+    if timeout is not None and timeout < most:
+        return None
+    return (
+        f"On SQLite no lease can be renewed while the atomic task {task.name!r} runs. Pass a "
+        f"timeout below {most:g} seconds, which is LEASE - SAFETY_BUFFER of the queue {queue!r}."
+    )
+
+
 # The origin of a dispatch: the request, command or job that makes it, as far as it is known.
 # A dispatch stores it in the job's `dispatched_by`, an action of people in its `events`.
 # It is there to be read: no code decides by it.
@@ -357,6 +423,7 @@ class RunKeywords(TypedDict, total=False):
     backoff: Callable[[int], Any] | None
     timeout: Duration | None
     on_timeout: Literal["retry", "fail"]
+    expires: Duration | None
     atomic: bool
     dedup: str | Dedup | Callable[..., str | Dedup | None] | None
     schedule: Recurrence | Sequence[Recurrence] | None
@@ -403,6 +470,8 @@ class DispatchKeywords(TypedDict, total=False):
     dedup: str | Dedup | None
     after_group: str | None
     concurrency: str | Concurrency | None
+    timeout: Timeout
+    expires: Expires
 
 
 class UsingKeywords(DispatchKeywords, total=False):

@@ -7,6 +7,7 @@ import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import datetime
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
@@ -14,12 +15,13 @@ from asgiref.sync import iscoroutinefunction
 
 from django_leasequeue import imports
 from django_leasequeue.backoff import problem_with
-from django_leasequeue.clock import Duration, seconds
+from django_leasequeue.clock import INHERIT, Expires, Timeout, check_limit
 from django_leasequeue.concurrency import (
     Concurrency,
     as_concurrency,
     check_format,
 )
+from django_leasequeue.conf import conf
 from django_leasequeue.conf.settings import read as read_retention
 from django_leasequeue.dedup import (
     Dedup,
@@ -85,9 +87,13 @@ class TaskOptions:
     max_attempts: int | None = None
     max_recoveries: int | None = None
     backoff: Callable[[int], Any] | None = None
-    # Seconds; a timedelta becomes seconds.
-    timeout: float | None = None
+    # The task's own, in seconds; None is no limit. Left out, it reads None too, and
+    # `inherits_timeout` is set: see timeout_in().
+    timeout: float | None = field(default=cast(Any, INHERIT))
+    inherits_timeout: bool = field(default=False, init=False)
     on_timeout: str = "retry"
+    # Seconds from its dispatch within which a job has to start; None for any time.
+    expires: float | None = None
     atomic: bool = False
     takes_context: bool = False
     dedup: str | Dedup | Callable[..., str | Dedup | None] | None = None
@@ -145,7 +151,16 @@ class TaskOptions:
             check_whole("max_recoveries", self.max_recoveries, least=0)
         if self.backoff is not None and (problem := problem_with(self.backoff)):
             raise TypeError(f"The backoff of {self.name!r} {problem}.")
-        self._set("timeout", check_timeout(self.timeout))
+        if cast(Timeout, self.timeout) is INHERIT:
+            self._set("inherits_timeout", True)
+            self._set("timeout", None)
+        self._set("timeout", check_limit("timeout", self.timeout))
+        if isinstance(cast(Expires, self.expires), datetime):
+            raise TypeError(
+                f"expires of {self.name!r} counts from each dispatch, so it must be seconds or "
+                "a timedelta. Give a datetime to a single dispatch: using(expires=...)."
+            )
+        self._set("expires", check_limit("expires", self.expires))
         if self.on_timeout not in ON_TIMEOUT:
             raise ValueError(
                 f"on_timeout must be 'retry' or 'fail', not {self.on_timeout!r}."
@@ -240,6 +255,15 @@ class TaskOptions:
                 f"Arguments don't fit {self.name}{parameters}: {error}."
             ) from None
 
+    def timeout_in(self, queue: str, of_job: float | None = None) -> float | None:
+        """Return the seconds that a run in this queue may take; None for no limit.
+
+        The nearest wins: the job's column `timeout`, the task, the queue, the project.
+        """
+        if of_job is not None:
+            return of_job or None
+        return conf.timeout(queue) if self.inherits_timeout else self.timeout
+
     def dedup_for(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Dedup | None:
         """Return the task's own dedup id for these arguments, if it has one."""
         wanted = self.dedup(*args, **kwargs) if callable(self.dedup) else self.dedup
@@ -273,16 +297,6 @@ def check_priority(value: int) -> int:
             f"first; {value} does not."
         )
     return value
-
-
-def check_timeout(value: Duration | None) -> float | None:
-    """Return the timeout in seconds, or None; raise for what is none."""
-    if value is None:
-        return None
-    timeout = seconds(value, what="timeout")
-    if timeout == 0:
-        raise ValueError("timeout must be more than 0 seconds; None is no limit.")
-    return timeout
 
 
 def as_schedules(

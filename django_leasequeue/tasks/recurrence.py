@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from django.conf import settings
 
+from django_leasequeue.clock import INHERIT, Duration, Inherit, check_limit
 from django_leasequeue.concurrency import Concurrency, as_concurrency
 from django_leasequeue.dedup import LARGEST, Dedup, as_dedup, check_text, check_whole
 from django_leasequeue.tasks import serialization
@@ -43,6 +44,8 @@ class Recurrence:
     queue: str | None = None
     priority: int | None = None
     max_attempts: int | None = None
+    timeout: Duration | Inherit | None = INHERIT
+    expires: Duration | Inherit | None = INHERIT
     group: str | None = None
     meta: dict[str, Any] | None = field(default=None, hash=False)
     dedup: str | Dedup | None = None
@@ -82,6 +85,7 @@ class Recurrence:
             value = getattr(self, what)
             value = list(value) if what == "args" else value or {}
             serialization.dump(value, what=what, max_bytes=LARGEST)
+        self._time_limits()
         _dedup_as_json(self.dedup)
         object.__setattr__(self, "concurrency", as_concurrency(self.concurrency))
         make_ticks(self.kind, self.text, self.zone, _EPOCH, self.starts, self.ends)
@@ -110,7 +114,17 @@ class Recurrence:
             "dedup": _dedup_as_json(self.dedup),
             "concurrency": concurrency and asdict(concurrency),
         }
-        return {key: value for key, value in options.items() if value is not None}
+        given = {key: value for key, value in options.items() if value is not None}
+        return given | self._time_limits()
+
+    def _time_limits(self) -> dict[str, float | None]:
+        """Return `timeout` and `expires` in seconds, checked, as far as they are given."""
+        limits = {"timeout": self.timeout, "expires": self.expires}
+        return {
+            name: check_limit(name, value)
+            for name, value in limits.items()
+            if value is not INHERIT
+        }
 
     def columns(self, task: str) -> dict[str, Any]:
         """Return the columns of a schedule's row that the code decides."""
@@ -142,6 +156,7 @@ def cron(text: str, tz: str | None = None, **options: Any) -> Recurrence:
     `name`: of the schedule, the task's own unless given. `args`, `kwargs`: JSON, the same for
     each tick; see signals.before_schedule for others. `queue`, `priority`, `max_attempts`,
     `group`, `meta`, `dedup`, `concurrency`: see `Job.objects.dispatch`.
+    `timeout`, `expires`: as for a task; `expires` counts from the tick.
     `missed`: of ticks that passed while no worker ran, "latest" runs the last (default), "all"
     the last `cap` (100) of them, "none" none that is over a minute late. `overlap`:
     "skip" (default) makes no job while the last one has not finished, "allow" does. `starts`,

@@ -24,7 +24,7 @@ from django.utils import timezone, translation
 from django_leasequeue.clock import Duration, now, seconds
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobFailed, UnknownTask
-from django_leasequeue.jobs import scheduled
+from django_leasequeue.jobs import expiry, scheduled
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.queues import (
     QueueSelection,
@@ -149,10 +149,14 @@ class InlineWorker:
                 )
                 if claim.jobs:
                     return claim.jobs[0]
+                while claim.more_expired and expiry.sweep(self._jobs.all()):
+                    pass
                 if claim.due_in is not None:
                     due_in.append(claim.due_in)
             if self._jobs.start_after_groups().started:
                 continue
+            if (check_in := expiry.next_check_in(self._jobs)) is not None:
+                due_in.append(check_in)
             # Databases that count milliseconds may call a job due a little late.
             wait = timedelta(seconds=max(min(due_in, default=0), 0) + 0.002)
             if not due_in or clock.ahead + wait > ends:

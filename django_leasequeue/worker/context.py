@@ -75,9 +75,9 @@ class JobContext(DjangoContext):
         self.task = task
         #: The run's time limit. For the worker, not for tasks.
         self.limit = limit or NO_LIMIT
-        if limit is None and task is not None and task.timeout is not None:
+        if limit is None and task is not None:
             # Without a worker nothing interrupts the run.
-            self.limit = Limit(task.timeout)
+            self.limit = Limit(task.timeout_in(job.queue, job.timeout))
         self._job = job
         self._is_stopping = stopping.is_set if isinstance(stopping, Event) else stopping
 
@@ -137,7 +137,7 @@ class JobContext(DjangoContext):
 
     @property
     def deadline(self) -> float | None:
-        """When the run has taken its task's `timeout`, by django_leasequeue.clock.now().
+        """When the run has taken its `timeout`, by django_leasequeue.clock.now().
 
         Be done by then: a success that comes later counts as timed out. None: no timeout.
         """

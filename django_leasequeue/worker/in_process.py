@@ -23,6 +23,7 @@ from django_leasequeue import clock, db
 from django_leasequeue.clock import local_time
 from django_leasequeue.concurrency import slots
 from django_leasequeue.conf import conf
+from django_leasequeue.dedup import with_window
 from django_leasequeue.exceptions import JobNotRunnable
 from django_leasequeue.jobs.claim import Claim
 from django_leasequeue.jobs.claimed_job import ClaimedJob, new_token, terms_of
@@ -247,10 +248,10 @@ class OneJobWorker(InProcess):
             job = jobs.claim_job(self._options.job, token, self.name)
             if job is not None:
                 return Claim([job], None)
-            row = jobs.filter(pk=self._options.job).first()
+            row = with_window(jobs.filter(pk=self._options.job)).first()
             if row is None or row.status != Status.PENDING or _is_kept_back(row):
                 break
-            if clock.now() >= ends:
+            if row.has_expired or clock.now() >= ends:
                 break
             time.sleep(_PAUSE)
         raise JobNotRunnable(self._options.job, _why_not(row, self._options.database))
@@ -293,6 +294,8 @@ def _why_not(row: Any, database: str) -> str:
                 "that looks recovers it"
             )
         return f"{row.worker} has it, on a lease until {until}"
+    if row.has_expired:
+        return f"it expired at {local_time(row.expires_at)}"
     if row.status != Status.PENDING:
         return f"it has ended: {row.status}, {local_time(row.finished_at)}"
     if row.blocked == AWAITS_GROUP:

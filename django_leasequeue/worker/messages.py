@@ -247,7 +247,7 @@ class PipeToSupervisor:
             "do": "began",
             "token": job.token.hex,
             "id": job.id,
-            "timeout": task.timeout,
+            "timeout": task.timeout_in(job.queue, job.timeout),
             "deadline": deadline,
             "wait": None if wait is None else wait.total_seconds(),
         }

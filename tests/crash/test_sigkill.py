@@ -10,7 +10,7 @@ from django_leasequeue.models import Job, Worker
 from django_leasequeue.states import Status
 from tests import tasks, worker_tasks
 from tests.helpers import eventually
-from tests.job_rows import row
+from tests.job_rows import expire, row
 from tests.models import Effect
 from tests.workers import end_leases, with_worker_tasks
 
@@ -49,6 +49,21 @@ def test_a_killed_childs_job_runs_again_and_its_sibling_notices_nothing(
     stop(process)
     assert row(sibling)["claims"] == 1
     assert "was lost: killed by SIGKILL" in process.output
+
+
+def test_a_job_that_was_killed_in_its_run_does_not_expire(worker, announcement):
+    expiring = tasks.announce_then_wait.using(expires=3600)
+    ran, waited = (expiring.dispatch(announcement.path, word).job for word in "ab")
+    process = worker("--processes=1", "--threads=1")
+    child = int(announcement.wait().split()[0])
+    expire(ran, waited)
+    os.kill(child, signal.SIGKILL)
+    assert announcement.wait().split()[1] == "a"
+    announcement.release()
+    eventually(lambda: Job.objects.finished().count() == 2)
+    stop(process)
+    assert row(ran)["status"] == Status.SUCCEEDED
+    assert (row(waited)["status"], row(waited)["claims"]) == (Status.CANCELLED, 0)
 
 
 def test_a_killed_childs_job_is_pending_before_anybody_takes_it(worker, announcement):

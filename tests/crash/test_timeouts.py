@@ -122,6 +122,15 @@ def test_case_092_what_goes_on_is_killed_and_its_slot_is_free_again(
     assert row(job)["claims"] == 1
 
 
+def test_the_limit_of_a_dispatch_is_enforced_by_a_kill(supervise, announcement):
+    """The task has no limit of its own, and waits in C."""
+    limited = tasks.announce_then_wait.using(timeout=timeout_tasks.TIMEOUT)
+    job = limited.dispatch(announcement.path).job
+    with supervise(threads=1):
+        values = assert_timed_out(job)
+    assert "its process was killed after" in values["errors"][0]["message"]
+
+
 def test_attempts_that_are_killed_are_retried_while_some_are_left(
     supervise, announcement
 ):

@@ -21,7 +21,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
 from tests import django_tasks as tasks
 from tests.factories import JobFactory
-from tests.job_rows import temporary_task
+from tests.job_rows import claim, temporary_task
 
 OURS = "django_leasequeue.backend.LeaseQueueBackend"
 # Django 6.0 takes no options in the decorator.
@@ -54,6 +54,33 @@ NAME = "tests.tasks.django_made.work"
 
 
 # --- Options
+
+
+def test_time_limits_of_a_backend_and_of_one_job(settings, work):
+    options = {"timeout": 30, "expires": 60}
+    settings.TASKS = {"default": {"BACKEND": OURS, "OPTIONS": options}}
+    made = task(work)
+    usual = Job.objects.get(pk=made.enqueue().id)
+    assert (usual.timeout, registry.get(NAME).timeout_in("default")) == (None, 30)
+    assert usual.expires_at - usual.created_at == timedelta(seconds=60)
+    free = made.using(timeout=None).using(expires=None, priority=1).enqueue()
+    assert Job.objects.filter(pk=free.id, timeout=0, expires_at=None).exists()
+    late = made.using(expires=usual.created_at).enqueue()
+    claim()
+    late.refresh()
+    assert late.errors[-1].traceback.endswith("was cancelled: expired\n")
+    with pytest.raises(InvalidTask, match="expires must be more than 0"):
+        made.using(expires=0)
+    with pytest.raises(TypeError, match="Pass timeout= to dispatch"):
+        Job.objects.dispatch(made.using(timeout=1))
+
+
+@IN_DECORATOR
+@pytest.mark.parametrize(("given", "limit"), [({}, 30), ({"timeout": None}, None)])
+def test_time_limits_of_the_project(settings, work, given, limit):
+    settings.LEASEQUEUE = {"TIMEOUT": 30}
+    task(**given)(work)
+    assert registry.get(NAME).timeout_in("default") == limit
 
 
 @IN_DECORATOR
@@ -164,8 +191,8 @@ def test_using_takes_what_a_job_has():
         3,
         5,
     )
-    with pytest.raises(TypeError, match="timeout"):
-        tasks.answer.using(timeout=3)
+    with pytest.raises(TypeError, match="max_recoveries"):
+        tasks.answer.using(max_recoveries=3)
 
 
 # --- Dedup ids

@@ -293,6 +293,8 @@ DEFAULTS = {
     "finished_at": None,
     "dispatched_by": None,
     "events": None,
+    "timeout": None,
+    "expires_at": None,
 }
 
 

@@ -200,7 +200,9 @@ def test_claim_of_lost_jobs(queues, exclude):
     ]
     assert looks
     for statement in looks:
-        assert statement.indexes == {"leasequeue_lease"}, statement
+        assert statement.indexes - {"leasequeue_expiry_check"} == {
+            "leasequeue_lease"
+        }, statement
         assert not statement.sorts, statement
     assert_cheap(seen)
 

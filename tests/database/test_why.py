@@ -393,6 +393,18 @@ def test_with_more_live_workers_than_are_read_nothing_is_said_of_what_they_lack(
 # --- The answer
 
 
+@pytest.mark.parametrize(
+    ("seconds", "expected"),
+    [(3600, [Kind.NO_WORKER, Kind.EXPIRES]), (-1, [Kind.EXPIRED])],
+)
+def test_a_job_with_an_expiry(seconds, expected):
+    job = JobFactory(expires_at=DatabaseNow(seconds))
+    causes = job.why()
+    assert [cause.kind for cause in causes] == expected
+    assert causes[-1].data == {"at": job.expires_at}
+    assert local_time(job.expires_at) in causes[-1].sentence
+
+
 def test_every_kind_has_a_test():
     """Each is named above as what a job's answer is."""
     text = Path(__file__).read_text()

@@ -134,6 +134,7 @@ def test_there_are_settings_of_both_kinds():
             "NOTIFY",
             "RETENTION",
             "TASK_MODULES",
+            "TIMEOUT",
         }
     )
 

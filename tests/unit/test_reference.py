@@ -12,6 +12,7 @@ from django.dispatch import Signal
 
 import django_leasequeue.management.commands as commands
 from django_leasequeue import backoff, conf, signals
+from django_leasequeue.clock import INHERIT
 from django_leasequeue.conf.settings import PER_QUEUE, SETTINGS, read
 from django_leasequeue.tasks.job_spec import JobSpec
 from django_leasequeue.tasks.options import TaskOptions
@@ -82,14 +83,14 @@ def test_example_of_settings(settings):
 
 def test_options_of_a_task():
     options = {field.name: field for field in fields(TaskOptions)}
-    for name in ("func", "module", "place", "adapter"):
+    for name in ("func", "module", "place", "adapter", "inherits_timeout"):
         del options[name]
     rows = documents.table("option | default", section(page("options"), "Of a task"))
     assert sorted(named(rows)) == sorted(options)
     for name, default, _ in rows:
         field = options[plain(name)]
         if field.default is not MISSING:
-            assert eval(plain(default)) == field.default, name
+            assert eval(plain(default), {"inherited": INHERIT}) == field.default, name
 
 
 def test_options_of_a_dispatch():

@@ -32,6 +32,9 @@ from django_leasequeue.worker.threads import Wakeup
 # More often where leases are short: that part of the shortest.
 _EXPIRED_EVERY, _EXPIRED_AT_LEAST = 5.0, 1.0
 _PART_OF_A_LEASE = 60
+# So many claims in a row that find jobs due and get none bring that look forward: the jobs may have
+# expired. Fewer happen whenever another worker is quicker.
+_MISSES = 3
 # Seconds until the next try if the supervisor does not read what it is told.
 _UNHEARD_PAUSE = 1.0
 
@@ -87,6 +90,7 @@ class Claimer:
         self._expired_every = min(max(part, _EXPIRED_AT_LEAST), _EXPIRED_EVERY)
         # When to look for leases that have ended.
         self._expired_at = clock.now()
+        self._misses = 0
         # Announced, and not known to have claimed a job.
         self._token: UUID | None = None
         # When a claim with this token was first sent whose answer was lost; None if none was.
@@ -120,6 +124,10 @@ class Claimer:
         self._answered(token, claim)
         if expired:
             self._expired_at = now + self._expired_every
+        is_due = claim.due_in is not None and claim.due_in <= 0
+        self._misses = self._misses + 1 if is_due and not claim.jobs else 0
+        if claim.more_expired or self._misses == _MISSES:
+            self._expired_at = now
         if claim.keyed:
             self._free_slots.saw_keys()
         look_in = self._unanswered.due_in

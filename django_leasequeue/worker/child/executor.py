@@ -209,11 +209,12 @@ class Executor:
         return run
 
     def _limit(self, job: ClaimedJob, task: TaskOptions | None) -> Limit:
-        if task is None or task.timeout is None:
+        timeout = None if task is None else task.timeout_in(job.queue, job.timeout)
+        if task is None or timeout is None:
             return NO_LIMIT
         started = partial(self._leases.began, job, task)
         ended = partial(self._leases.ended, job)
-        return Limit(task.timeout, self._deadlines, started, ended)
+        return Limit(timeout, self._deadlines, started, ended)
 
     def _run(self, run: Run) -> None:
         """Run a job in this thread."""
@@ -236,7 +237,9 @@ class Executor:
             return False
         # Before the start, the clock is reason enough: see own_lease.may_last().
         is_lost = run.context.lease_lost or not run.job.is_held
-        if self._stop.asked or is_lost or self._reach.is_lost:
+        # Whether such a job has expired, the database's clock decides once it is given back.
+        is_late = run.job.start_by is not None and clock.now() >= run.job.start_by
+        if self._stop.asked or is_lost or is_late or self._reach.is_lost:
             # Given back, if this process still has the lease.
             self._ended(run, Released())
             return False

@@ -207,7 +207,7 @@ def timed_out(
     job: ClaimedJob, task: TaskOptions, error: BaseException | None
 ) -> Outcome:
     """Return the outcome of a run that took too long. `error`: what its task raised, if any."""
-    timeout = JobTimeout(task.timeout)
+    timeout = JobTimeout(task.timeout_in(job.queue, job.timeout))
     if isinstance(error, JobTimeout):
         # The one that was raised in the task: its traceback says where that was.
         timeout.with_traceback(error.__traceback__)

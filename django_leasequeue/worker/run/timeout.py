@@ -1,4 +1,4 @@
-"""Ends runs that take longer than their task's `timeout`, by an exception in the task.
+"""Ends runs that take longer than their time limit, by an exception in the task.
 
 Limit is the time limit of one run. At its deadline the thread of Deadlines raises JobTimeout in
 the run's thread, or cancels its coroutine: within the call of the task, once, and never after it.

@@ -295,9 +295,11 @@ class OrphanedJobs:
     def _release(self, jobs: JobQuerySet, token: UUID) -> bool:
         """Give back the jobs of a token; return whether it still holds any."""
         mine = jobs.running().filter(processing_token=token).order_by()
-        if self.death and self._started:
+        if self._started:
             was_solo = len(self._started) == 1
-            self.ids |= jobs.release(token, self._started, self.death, alone=was_solo)
+            self.ids |= jobs.release(
+                token, self._started, self.death, alone=was_solo, why=self._event_reason
+            )
             # Without those: if one of them is locked now, it must be counted later.
             others = mine.exclude(pk__in=self._started).values_list("pk", flat=True)
             self.ids |= jobs.release(token, list(others))

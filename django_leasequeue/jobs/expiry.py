@@ -1,0 +1,147 @@
+"""Cancel jobs that have expired: those that had not started by their `expires_at`.
+
+The job's row alone decides. Claims and dispatches read it, so an expired job neither starts nor
+holds its dedup id, whether a worker runs or not. This file brings its status up to date.
+
+Workers find such jobs through the table Expiry, wherever they wait: for their time, a slot, other
+jobs or a paused queue. Locked rows are passed over, so any number of workers may do this at once.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any
+
+from django.db import transaction
+from django.db.models import F, Q, QuerySet, Value
+from django.db.models.functions import Least
+
+from django_leasequeue import clock, db
+from django_leasequeue.concurrency import slots
+from django_leasequeue.fields import NOW, UTCDateTimeField
+from django_leasequeue.jobs import changes
+from django_leasequeue.jobs.actions import RERUN_FOR, batches
+from django_leasequeue.states import Status
+
+# Jobs in one transaction.
+ROWS = 500
+# Seconds after which a worker leaves the rest for later, and claims jobs again.
+_SWEEP_FOR = 0.5
+# The wait for the next check of a job that is locked, or that its worker may give back unstarted.
+_SOON = timedelta(seconds=1)
+# The longest wait for a check, so that the entries of jobs that have run do not pile up.
+_AT_THE_LATEST = timedelta(days=1)
+_EXPIRED = {
+    "status": Status.PENDING,
+    "started_at__isnull": True,
+    "expires_at__lte": db.DatabaseNow(),
+}
+
+
+def checks_of(rows: QuerySet[Any]) -> QuerySet[Any]:
+    """Return the rows of Expiry in the database of these jobs."""
+    # By name, since the models import this file.
+    meta = rows.model._meta
+    return QuerySet(meta.apps.get_model(meta.app_label, "Expiry"), using=rows.db)
+
+
+def plan_checks(rows: QuerySet[Any], times: dict[int, datetime | timedelta]) -> None:
+    """Have workers check jobs at these times, by id. A timedelta counts from now."""
+    checks = checks_of(rows)
+    features = transaction.get_connection(rows.db).features
+    checks.bulk_create(
+        [checks.model(pk, _check_at(times[pk])) for pk in sorted(times)],
+        batch_size=ROWS // 2,
+        update_conflicts=True,
+        update_fields=["check_at"],
+        unique_fields=["pk"] if features.supports_update_conflicts_with_target else [],
+    )
+
+
+def _check_at(when: datetime | timedelta) -> Any:
+    if isinstance(when, timedelta):
+        return db.DatabaseNow(min(when, _AT_THE_LATEST))
+    field = UTCDateTimeField()
+    return Least(Value(when, field), db.DatabaseNow(_AT_THE_LATEST), output_field=field)
+
+
+def next_check_in(rows: QuerySet[Any]) -> float | None:
+    """Return the seconds until the next check is due; None if none is planned."""
+    first = checks_of(rows).order_by("check_at").values_list("check_at", NOW).first()
+    return None if first is None else (first[0] - first[1]).total_seconds()
+
+
+def sweep(rows: QuerySet[Any]) -> bool:
+    """Make the checks that are due, for half a second; return whether more may be due."""
+    ends = clock.now() + _SWEEP_FOR
+    while _check_some(rows) == ROWS:
+        if clock.now() >= ends:
+            return True
+    return False
+
+
+def _check_some(rows: QuerySet[Any]) -> int:
+    """Make the first checks that are due, in one transaction; return how many."""
+    checks = checks_of(rows)
+    due = checks.filter(check_at__lte=db.DatabaseNow()).order_by("check_at")
+    # Found without a lock, then locked by primary key, as a dispatch locks them.
+    found = list(due.values_list("pk", flat=True)[:ROWS])
+    with db.write_transaction(rows):
+        mine = db.with_ids(checks, found).order_by("pk")
+        ids = db.lock_available(mine.values_list("pk", flat=True))
+        if not ids:
+            return 0
+        cancel(rows, ids)
+        later = _may_still_expire(rows, ids)
+        plan_checks(rows, later)
+        if over := set(ids) - later.keys():
+            db.delete(db.with_ids(checks, over))
+    return len(ids)
+
+
+def _may_still_expire(
+    rows: QuerySet[Any], ids: list[int]
+) -> dict[int, datetime | timedelta]:
+    """Return those of these jobs that need another check, each with the wait for it."""
+    waits = Q(status=Status.PENDING, started_at__isnull=True)
+    in_first_claim = Q(status=Status.RUNNING, started_at=F("last_attempted_at"))
+    found = db.with_ids(rows, ids, expires_at__isnull=False).order_by()
+    found = found.filter(db.without_index(waits | in_first_claim, using=rows.db))
+    times = found.values_list("pk", "expires_at", NOW)
+    return {pk: at - now if at > now else _SOON for pk, at, now in times}
+
+
+def cancel_among(rows: QuerySet[Any], ids: Iterable[int]) -> None:
+    """Cancel those of any number of jobs that have expired; write nothing if none has."""
+    for some in batches(ids):
+        expired = db.with_ids(rows, some, **_EXPIRED)
+        if db.retry_transient(rows.db, RERUN_FOR, expired.exists):
+            db.retry_transient(rows.db, RERUN_FOR, cancel, rows, some)
+
+
+def cancel(rows: QuerySet[Any], ids: Iterable[int]) -> None:
+    """Cancel those of these jobs that have expired and that no other transaction has locked."""
+    expired = db.with_ids(rows, ids, **_EXPIRED).order_by("pk")
+    parts = db.apart_if_refused(expired, partial(_cancel, rows))
+    # Other jobs of the key may have waited for these to try first.
+    slots.freed_on_commit(rows, sum(parts, Counter()))
+
+
+def _cancel(rows: QuerySet[Any], expired: QuerySet[Any]) -> Counter[str]:
+    found = db.lock_available(expired.values_list("pk", "concurrency_key", NOW))
+    if found:
+        columns = changes.cancelled() | changes.event(changes.EXPIRED, found[0][-1])
+        ids = [pk for pk, *_ in found]
+        db.with_ids(rows, ids, status=Status.PENDING).update(**columns)
+    return Counter(key for _, key, _ in found if key is not None)
+
+
+def cancel_owners(rows: QuerySet[Any], owners: Iterable[Any]) -> None:
+    """Cancel the expired jobs among these locked owners, which are about to lose their dedup ids.
+
+    Else one could start beside its successor, by a claim that read the clock before it expired.
+    """
+    ids = [job.pk for job in owners if job.has_expired and job.status == Status.PENDING]
+    if ids:
+        slots.freed_on_commit(rows, _cancel(rows, db.with_ids(rows, ids)))

@@ -1,0 +1,292 @@
+"""`expires`: a job that has not started in time is cancelled."""
+
+import io
+from datetime import UTC, datetime, timedelta
+from unittest import mock
+from uuid import uuid4
+
+import pytest
+from django.core.management import call_command
+from django.urls import reverse
+
+from django_leasequeue import Dedup, every, task
+from django_leasequeue.db import DatabaseNow
+from django_leasequeue.exceptions import JobNotRunnable, JobWasCancelled
+from django_leasequeue.jobs import expiry
+from django_leasequeue.models import Job, Queue
+from django_leasequeue.models.job import Expiry
+from django_leasequeue.outcomes import Released, Snoozed
+from django_leasequeue.testing import moving_clock, run_jobs
+from django_leasequeue.worker import in_process
+from django_leasequeue.worker.child.claimer import Claimer
+from django_leasequeue.worker.database import DatabaseReach, lift_time_limit
+from django_leasequeue.worker.supervisor.lease_table import OrphanedJobs
+from tests.executor import Working
+from tests.factories import JobFactory
+from tests.job_rows import claim, expire, ids, row, statements, temporary_task
+from tests.tasks import add
+from tests.workers import options
+
+pytestmark = pytest.mark.django_db
+commits = pytest.mark.django_db(transaction=True)
+HOUR = 3600
+FAR = datetime(2100, 1, 1, tzinfo=UTC)
+
+
+@pytest.fixture
+def clock():
+    with moving_clock() as clock:
+        yield clock
+
+
+def dispatch(**given):
+    return add.using(**{"expires": HOUR, **given}).dispatch(1, 2).job
+
+
+def assert_expired(job):
+    [cause] = Job.objects.why(job.id)
+    assert (cause.kind, cause.data.get("reason")) == ("cancelled", "expired")
+
+
+def nothing():
+    pass
+
+
+def test_a_dispatch_overrides_its_task():
+    given = [{}, {"expires": timedelta(seconds=5)}, {"expires": FAR}, {"expires": None}]
+    with temporary_task(nothing, expires=60) as made:
+        done = Job.objects.dispatch_many(made.using(**one).spec() for one in given)
+    now = done[0].job.created_at
+    times = [now + timedelta(seconds=60), now + timedelta(seconds=5), FAR, None]
+    assert [row(one.job)["expires_at"] for one in done] == times
+
+
+@pytest.mark.parametrize(
+    ("given", "message"),
+    [
+        ({"expires": 0}, "more than 0"),
+        ({"expires": "60"}, "expires must be seconds"),
+        ({"expires": FAR.replace(tzinfo=None)}, "no time zone"),
+        ({"delay": HOUR}, "could never start"),
+        ({"expires": FAR, "run_at": FAR}, "could never start"),
+    ],
+)
+def test_wrong_values(given, message):
+    with pytest.raises((TypeError, ValueError), match=message):
+        dispatch(**given)
+
+
+def test_tasks_and_schedules_take_no_datetime():
+    with pytest.raises(TypeError, match="counts from each dispatch"):
+        task(expires=FAR)(nothing)
+    with pytest.raises(TypeError, match="expires must be seconds"):
+        every(hours=1, expires=FAR)
+
+
+# --- Claims
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+def test_no_claim_takes_it(clock, key):
+    late, good = dispatch(concurrency=key), dispatch(concurrency=key, expires=2 * HOUR)
+    clock.move(HOUR)
+    [claimed] = claim(1, expired=False)
+    assert claimed.id == good.pk
+    assert 0 < claimed.start_by - claimed.renewed_at < HOUR + 1
+    Job.objects.release(claimed.token)
+    assert Job.objects.claim_job(late.pk, uuid4(), "w") is None
+
+
+def test_it_is_cancelled_wherever_it_waits():
+    dispatch(concurrency="k", group="g")
+    Queue.objects.pause("paused")
+    ways = {"concurrency": "k", "after_group": "g", "queue": "paused", "run_at": FAR}
+    jobs = [dispatch(**{name: value}) for name, value in ways.items()]
+    assert len(claim()) == 1
+    expire(*jobs)
+    assert claim(queues="another") == []
+    for job in jobs:
+        assert_expired(job)
+    assert Expiry.objects.count() == 1
+
+
+def test_a_due_job_without_a_planned_check_is_cancelled():
+    job = JobFactory(expires_at=DatabaseNow(-1))
+    assert claim() == []
+    assert_expired(job)
+
+
+def test_an_idle_claim_sends_two_statements():
+    dispatch(delay=HOUR / 2)
+    claim()
+    with statements() as seen:
+        claim()
+    assert len(seen) == 2
+
+
+def test_checks_do_not_pile_up():
+    dispatch(expires=FAR)
+    waits = dispatch(expires=72 * HOUR, run_at=FAR, group="g")
+    after = dispatch(expires=None, after_group="g")
+    assert run_jobs(through=73 * HOUR)[-1].job == after
+    assert_expired(waits)
+    assert not Expiry.objects.exists()
+
+
+@commits
+def test_a_worker_does_not_spin_on_expired_jobs(monkeypatch):
+    monkeypatch.setattr(expiry, "ROWS", 2)
+    monkeypatch.setattr(expiry, "_SWEEP_FOR", 0)
+    claimer = Claimer(
+        options(), "w", mock.Mock(), mock.Mock(), DatabaseReach("default")
+    )
+    claimer._expired_every = HOUR
+    try:
+        claimer.claim(1)
+        expire(dispatch(), *(dispatch(run_at=FAR) for _ in range(4)))
+        assert [claimer.claim(1).due_in for _ in range(7)][-1] is None
+    finally:
+        lift_time_limit("default")
+
+
+@commits
+def test_run_job_refuses_it():
+    expire(job := dispatch())
+    with pytest.raises(JobNotRunnable, match="it expired at"):
+        in_process.run(job.pk, None)
+
+
+# --- What counts as a start
+
+
+def test_a_job_that_has_run_does_not_expire(clock):
+    job = dispatch(dedup="k")
+    for outcome in (Snoozed(timedelta(0)), Released()):
+        Job.objects.settle([(claim()[0], outcome)])
+        clock.move(HOUR)
+    assert dispatch(dedup="k") == job
+    assert [one.start_by for one in claim()] == [None]
+
+
+@commits
+def test_a_job_that_was_claimed_ahead_does_not_start_late():
+    dispatch(run_at=FAR.replace(year=2000))
+    [job] = claim()
+    expire(job)
+    job.start_by -= HOUR + 1
+    working = Working()
+    try:
+        working.executor.start([job])
+        assert working.word(job) == "given back"
+    finally:
+        working.executor.close(60, 0)
+    assert claim() == []
+    assert_expired(job)
+
+
+@pytest.mark.parametrize("death", [None, "killed by SIGKILL"])
+def test_of_a_lost_child_only_unstarted_jobs_expire(clock, death):
+    dispatch(), dispatch()
+    ran, ahead = claim()
+    expire(ran, ahead)
+    claim()  # the checks come while the worker has the jobs
+    terms = dict.fromkeys([ran.id, ahead.id], mock.Mock(over_at=0))
+    held = mock.Mock(token=ran.token, terms=terms)
+    OrphanedJobs(None, [held], death, ran={(ran.token, ran.id)}).give_back("default")
+    clock.move(2)
+    assert ids(claim()) == [ran.id]
+    assert_expired(ahead)
+
+
+def test_a_worker_that_lacks_the_task_has_not_run_it(clock):
+    with temporary_task(nothing, expires=HOUR) as made:
+        job = made.dispatch().job
+    assert len(run_jobs()) == 1
+    clock.move(HOUR)
+    assert run_jobs() == []
+    assert_expired(job)
+
+
+# --- Dedup ids, and what people do
+
+
+@pytest.mark.parametrize("rules", [{}, {"until": "removed"}, {"ttl": 9 * HOUR}])
+@pytest.mark.parametrize("expires", [None, HOUR], ids=["single", "batch"])
+@pytest.mark.parametrize("has_worker", [False, True])
+def test_it_holds_its_dedup_id_no_longer(clock, rules, expires, has_worker):
+    dedup = Dedup("k", **rules)
+    old = dispatch(dedup=dedup)
+    assert dispatch(dedup=dedup, expires=expires) == old
+    clock.move(HOUR)
+    if has_worker:
+        claim()
+    new = dispatch(dedup=dedup, expires=expires)
+    assert_expired(old)
+    assert Job.objects.filter(pk=old.pk).retry().conflicts == {old.pk: new.pk}
+
+
+def test_a_job_that_was_cancelled_in_time_keeps_its_id(clock):
+    job = dispatch(dedup=Dedup("k", until="removed"))
+    job.cancel()
+    clock.move(HOUR)
+    assert dispatch(dedup="k") == job
+
+
+@pytest.mark.parametrize("first", [None, HOUR, 5 * HOUR])
+def test_new_arguments_bring_their_expiry(clock, first):
+    job = dispatch(dedup="k", expires=first, run_at=FAR)
+    dispatch(dedup=Dedup("k", replace=True), expires=3 * HOUR)
+    run_jobs(through=2 * HOUR)
+    assert row(job)["status"] == "pending"
+    run_jobs(through=2 * HOUR)
+    assert_expired(job)
+
+
+def test_a_change_takes_the_id_of_an_expired_job():
+    old, moved = dispatch(dedup="k", queue="mail"), dispatch(dedup="k")
+    expire(old)
+    assert Job.objects.filter(pk=moved.pk).change(queue="mail").changed == {moved.pk}
+    assert_expired(old)
+
+
+def test_it_has_ended_for_people_even_without_a_worker():
+    a, b, c = jobs = [dispatch(delay=60, dedup=key) for key in "abc"]
+    expire(*jobs)
+    assert Job.objects.filter(pk=a.pk).change(priority=1).not_waiting == {a.pk}
+    assert Job.objects.filter(pk=b.pk).run_now().not_waiting == {b.pk}
+    c.retry()
+    assert dispatch(dedup="c") == c
+    assert ids(claim()) == [c.pk]
+
+
+def test_a_schedule_counts_from_its_tick(clock):
+    rule = every(hours=4, expires=timedelta(hours=1), timeout=None)
+    with temporary_task(nothing, schedule=rule) as made:
+        run_jobs(schedules=True)
+        clock.move(6 * HOUR)
+        run_jobs(schedules=True, through=3 * HOUR)
+        in_time, missed = Job.objects.of_task(made)
+    assert_expired(missed)
+    assert (in_time.status, in_time.timeout) == ("succeeded", 0)
+
+
+def test_what_people_are_told(clock, admin_client):
+    job = dispatch(timeout=None, dedup="k")
+    assert job.why()[-1].kind == job.timeline()[-1].kind == "expires"
+    clock.move(HOUR)
+    assert job.why()[0].kind == job.timeline()[-1].kind == "expired"
+    page = admin_client.get(reverse("admin:leasequeue_job_change", args=[job.pk])).text
+    assert "no limit" in page and "the next dispatch gets it" in page
+    assert (
+        ">expired<" in admin_client.get(reverse("admin:leasequeue_job_changelist")).text
+    )
+    call_command("jobs", "list", stdout=(out := io.StringIO()))
+    assert "expired" in out.getvalue()
+    claim()
+    assert [one.kind for one in job.timeline()] == [
+        "dispatched",
+        "expired",
+        "cancelled",
+    ]
+    with pytest.raises(JobWasCancelled, match="cancelled: expired"):
+        job.wait()

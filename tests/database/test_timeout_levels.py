@@ -1,0 +1,70 @@
+"""Time limits of the project, a queue, a task and a dispatch: the nearest wins."""
+
+from datetime import timedelta
+
+import pytest
+from django.db import connection
+
+from django_leasequeue.checks.tasks import check_atomic_tasks
+from django_leasequeue.conf import conf
+from django_leasequeue.models import Job
+from django_leasequeue.testing import run_jobs
+from tests.job_rows import claim, temporary_task
+from tests.tasks import add
+
+pytestmark = pytest.mark.django_db
+
+
+def tell_limit(context):
+    return context.limit._seconds
+
+
+@pytest.mark.parametrize(
+    ("queue", "of_task", "of_dispatch", "limit"),
+    [
+        ("default", {}, {}, 1000),
+        ("slow", {}, {}, 2000),
+        ("free", {}, {}, None),
+        ("slow", {"timeout": 3000}, {}, 3000),
+        ("slow", {"timeout": None}, {}, None),
+        ("slow", {"timeout": 3000}, {"timeout": timedelta(hours=1)}, 3600),
+        ("slow", {"timeout": 3000}, {"timeout": None}, None),
+        ("free", {"timeout": None}, {"timeout": 500.5}, 500.5),
+    ],
+)
+def test_the_nearest_wins(settings, queue, of_task, of_dispatch, limit):
+    queues = {"slow": {"TIMEOUT": 2000}, "free": {"TIMEOUT": None}}
+    settings.LEASEQUEUE = {"TIMEOUT": 1000, "QUEUES": queues}
+    with temporary_task(tell_limit, takes_context=True, **of_task) as task:
+        task.using(queue=queue, **of_dispatch).dispatch()
+        [ran] = run_jobs()
+    assert ran.job.result == limit
+
+
+def test_each_job_of_a_batch_has_its_own():
+    options = [{}, {"timeout": None}, {"timeout": 1.5}]
+    Job.objects.dispatch_many(add.using(**one).spec(1, 2) for one in options)
+    assert [job.timeout for job in claim()] == [None, 0, 1.5]
+
+
+@pytest.mark.parametrize(("value", "id"), [(0, "E004"), (-1, "E004"), ("9", "E003")])
+def test_wrong_values(settings, value, id):
+    with pytest.raises((TypeError, ValueError), match="timeout must be"):
+        add.using(timeout=value).dispatch(1, 2)
+    settings.LEASEQUEUE = {"TIMEOUT": value, "QUEUES": {"q": {"TIMEOUT": value}}}
+    assert [problem.id for problem in conf.problems()] == [id, id]
+
+
+@pytest.mark.parametrize("given", [{"timeout": None}, {"timeout": 270}, {"queue": "q"}])
+def test_an_atomic_task_needs_a_limit_on_sqlite(settings, given):
+    settings.LEASEQUEUE = {"QUEUES": {"default": {"TIMEOUT": 60}}}
+    with temporary_task(tell_limit, takes_context=True, atomic=True) as task:
+        assert not [one for one in check_atomic_tasks() if task.name in one.msg]
+        assert task.using(timeout=269).dispatch().added
+        if connection.vendor != "sqlite":
+            assert task.using(**given).dispatch().added
+            return
+        with pytest.raises(ValueError, match="timeout below 270"):
+            task.using(**given).dispatch()
+        with pytest.raises(ValueError, match="timeout below 270"):
+            Job.objects.dispatch_many([task.using(**given).spec()])
