@@ -7,6 +7,9 @@ live; after a rollback, when no worker has declared the newer one for a while, i
 again. In the same way a schedule is disabled once no worker's code declares it. Only workers of
 the project that had it do so: other projects that share the database do not know it. What
 belongs to its running (pauses, the last tick, counts) stays.
+
+Workers confirm once a minute what their code declares: few schedules in each one's row, many in one
+row of the Declaration table.
 """
 
 import hashlib
@@ -14,39 +17,45 @@ import json
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 from itertools import islice
+from operator import attrgetter
 from typing import Any, NamedTuple
 
-from django.db import transaction
-from django.db.models import Q, QuerySet
+from django.db.models import Count, Max, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import scheduled
-from django_leasequeue.models import Schedule
-from django_leasequeue.models.schedule import CODE
+from django_leasequeue.jobs import schedule_changes, scheduled
+from django_leasequeue.jobs.schedule_changes import CODE
+from django_leasequeue.models import Schedule, Worker
+from django_leasequeue.models.schedule import (
+    GONE_AFTER,
+    Declaration,
+    confirmed,
+    fingerprint,
+)
 from django_leasequeue.tasks import cron, registry
 from django_leasequeue.tasks.cron import Ticks
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.recurrence import Recurrence
 
-# How often workers compare their schedules with the table; how old a schedule's `seen_at` may be
-# before they renew it; and the age at which no worker declares it any more: one may miss a
-# time, and be slow.
+# How often workers compare their schedules with the table, and how old a `seen_at` may be before
+# they renew it.
 DECLARE_EVERY = 60.0
 SEEN_EVERY = timedelta(seconds=30)
-GONE_AFTER = timedelta(seconds=150)
 # Earlier digests that are kept. Two deployments may be live side by side, seldom three.
 MOST_FORMER = 20
 RERUN_FOR = 10.0
-# The columns that decide when a schedule fires: if one changes, its ticks count from now.
-TIMING = ("kind", "expression", "tz", "starts_at", "ends_at")
+# Schedules that are compared and stored in one step. Code that declares more has a Declaration.
+STEP = 200
+# The columns by which a worker decides what to do with a row.
+_COMPARED = ("origin", "enabled", "digest", "seen_at")
 
 
 class Declared(NamedTuple):
     """What declare() has done, as names of schedules.
 
     `enabled`: those that were disabled before. `clashing`: declared in the code, but not in
-    force, since the admin has a schedule of that name. `busy`: to be changed the next time,
+    force, since the admin or put() has made one of that name. `busy`: to be changed the next time,
     since their rows were locked.
     """
 
@@ -65,148 +74,218 @@ def declare(using: str, *, lasting: bool = True) -> Declared:
     declares any more. It waits for no lock: a tick locks its schedule's row while receivers run.
     Raises the database's errors.
     """
-    rows: QuerySet[Schedule] = QuerySet(Schedule, using=using)
-    declared = registry.declared()
-    return db.retry_transient(using, RERUN_FOR, _declare, rows, declared, lasting)
-
-
-def _declare(
-    rows: QuerySet[Any],
-    declared: dict[str, tuple[TaskOptions, Recurrence]],
-    lasting: bool,
-) -> Declared:
-    done = Declared([], [], [], [], [], [])
-    mine = Q(name__in=list(declared)) | Q(origin=CODE, enabled=True)
-    found = {row.name: row for row in scheduled.read(rows.filter(mine))}
-    for name, (task, rule) in declared.items():
-        columns, module = rule.columns(task.name), registry.module_of(task)[:255]
-        if name in found:
-            _keep(rows, found[name], columns, module, done)
-        else:
-            _add(rows, name, columns, module)
-            done.added.append(name)
-    confirmed = [row.pk for row in _to_confirm(found, declared)]
-    if confirmed:
-        _written(rows.filter(pk__in=confirmed), seen_at=DatabaseNow())
-    for name in found.keys() - declared.keys() if lasting else ():
-        if _is_gone(found[name]) and _is_ours(found[name]):
-            row = found[name]
-            unseen = rows.filter(pk=row.pk, enabled=True, seen_at=row.seen_at)
-            is_done = _written(unseen, enabled=False, next_tick=None)
-            (done.disabled if is_done else done.busy).append(name)
+    declarer = Declarer(using)
+    while (done := declarer.step(lasting=lasting)) is None:
+        pass
     return done
 
 
-def _add(rows: QuerySet[Any], name: str, columns: dict[str, Any], module: str) -> None:
-    now = DatabaseNow()
-    made = Schedule(
-        name=name,
-        origin=CODE,
-        digest=digest_of(columns),
-        seen_at=now,
-        module=module,
-        created_at=now,
-        since=now,
-        next_tick=now,
-        **columns,
-    )
-    # Another process may have made it at the same time.
-    rows.bulk_create([made], ignore_conflicts=True)
+class Declarer:
+    """Does the work of declare() in short steps, so that a worker makes due jobs between them.
 
+    With many schedules it remembers that the table agreed with the code, and reads no schedule
+    until one of the two changes.
+    """
 
-def _keep(
-    rows: QuerySet[Any],
-    row: Schedule,
-    columns: dict[str, Any],
-    module: str,
-    done: Declared,
-) -> None:
-    digest = digest_of(columns)
-    if row.origin != CODE:
-        done.clashing.append(row.name)
-    elif row.digest != digest:
-        if digest not in row.former or _is_gone(row):
-            is_done = _change(rows, row, {**columns, "module": module}, digest)
-            (done.changed if is_done else done.busy).append(row.name)
-    elif not row.enabled:
-        back = rows.filter(pk=row.pk, digest=digest, enabled=False)
-        is_done = _written(
-            back,
-            enabled=True,
-            seen_at=DatabaseNow(),
-            module=module,
-            **scheduled.again(),
+    def __init__(self, using: str) -> None:
+        self._rows: QuerySet[Any] = QuerySet(Schedule, using=using)
+        self._of_code = self._rows.filter(origin=CODE, enabled=True).order_by()
+        self._declared: dict[str, tuple[TaskOptions, Recurrence]] = {}
+        # By the schedule's name.
+        self._digests: dict[str, str] = {}
+        self._fingerprints = ""
+        # A summary of the table at a time when it agreed with the code.
+        self._agreed: dict[str, Any] | None = None
+        # Of the comparison under way: its remaining steps, its result, whether all has agreed.
+        self._steps: Iterator[None] | None = None
+        self._done = Declared([], [], [], [], [], [])
+        self._agrees = True
+
+    def step(self, *, lasting: bool) -> Declared | None:
+        """Take the next step; return what was changed if it was the last one, else None."""
+        return db.retry_transient(self._rows.db, RERUN_FOR, self._step, lasting)
+
+    def _step(self, lasting: bool) -> Declared | None:
+        # After an error, the comparison starts over.
+        steps, self._steps = self._steps or self._compare(lasting), None
+        try:
+            next(steps)
+        except StopIteration:
+            done, self._done = self._done, Declared([], [], [], [], [], [])
+            return done
+        self._steps = steps
+        return None
+
+    def _compare(self, lasting: bool) -> Iterator[None]:
+        """Bring the table in line with the code; yield between two steps."""
+        yield from self._read_code()
+        has_many = len(self._declared) > STEP
+        renews_rows = not has_many or self._has_older_workers()
+        summary = None
+        if has_many:
+            self._renew_declaration()
+            # Every change by a declaration moves one of the two.
+            summary = self._of_code.aggregate(count=Count("*"), last=Max("seen_at"))
+            if summary == self._agreed and not renews_rows:
+                return
+        self._agrees = True
+        for number, names in _steps_of(list(self._declared)):
+            if number:
+                yield
+                self._renew_declaration()
+            self._store(names, renews_rows)
+        undeclared = [
+            name
+            for name, module in self._of_code.values_list("name", "module")
+            if name not in self._declared and _is_ours(module)
+        ]
+        for number, names in _steps_of(undeclared if lasting else []):
+            if number:
+                yield
+            self._disable(names)
+        self._agreed = summary if self._agrees and not undeclared else None
+
+    def _read_code(self) -> Iterator[None]:
+        declared = registry.declared()
+        if declared == self._declared:
+            return
+        digests, fingerprints = {}, []
+        for number, names in _steps_of(sorted(declared)):
+            if number:
+                yield
+            for name in names:
+                task, rule = declared[name]
+                digests[name] = digest_of(rule.columns(task.name))
+                fingerprints.append(fingerprint(name, digests[name]))
+        self._declared, self._digests, self._agreed = declared, digests, None
+        self._fingerprints = " ".join(fingerprints)
+
+    def _has_older_workers(self) -> bool:
+        """Whether a live worker knows no Declaration, and judges by each schedule's `seen_at`."""
+        live: QuerySet[Any] = Worker.objects.using(self._rows.db).live()
+        return any(
+            not isinstance(versions, dict) or "protocol" not in versions
+            for versions in live.values_list("versions", flat=True)
         )
-        (done.enabled if is_done else done.busy).append(row.name)
-    elif row.module != module:
-        _written(rows.filter(pk=row.pk, digest=digest), module=module)
+
+    def _renew_declaration(self) -> None:
+        rows: QuerySet[Declaration] = QuerySet(Declaration, using=self._rows.db)
+        digest = hashlib.sha256(self._fingerprints.encode()).hexdigest()
+        mine = rows.filter(digest=digest)
+        if mine.filter(seen_at__gt=DatabaseNow(-SEEN_EVERY)).exists():
+            return
+        if not mine.update(seen_at=DatabaseNow()):
+            rows.filter(seen_at__lt=DatabaseNow(-GONE_AFTER)).delete()
+            new = Declaration(
+                digest=digest, seen_at=DatabaseNow(), fingerprints=self._fingerprints
+            )
+            rows.bulk_create([new], ignore_conflicts=True)
+
+    def _store(self, names: list[str], renews_rows: bool) -> None:
+        """Add, change or confirm the declared schedules of these names."""
+        found = self._read(names)
+        stored = {row.name for row in found}
+        self._add([name for name in names if name not in stored])
+        self._done.clashing.extend(row.name for row in found if row.origin != CODE)
+        found = [row for row in found if row.origin == CODE]
+        newer = confirmed(
+            [row for row in found if self._digests[row.name] in row.former]
+        )
+        self._agrees &= len(found) == len(names) and not newer
+        changes, reports = {}, {}
+        for row in found:
+            if row.name in newer:
+                continue
+            digest, module = self._digests[row.name], self._module(row.name)
+            is_stale = row.seen_at is None or row.read_at - row.seen_at > SEEN_EVERY
+            if row.digest != digest:
+                former = [one for one in row.former if one != digest] + [row.digest]
+                changes[row] = self._columns(row.name) | {
+                    "former": former[-MOST_FORMER:]
+                }
+                reports[row] = self._done.changed
+            elif not row.enabled:
+                changes[row] = {"enabled": True, "module": module}
+                reports[row] = self._done.enabled
+            elif row.module != module or (renews_rows and is_stale):
+                changes[row] = {"module": module}
+        written = self._write(changes)
+        self._agrees &= not changes
+        for row, report in reports.items():
+            (report if row.pk in written else self._done.busy).append(row.name)
+
+    def _add(self, names: list[str]) -> None:
+        if not names:
+            return
+        now = db.database_now(self._rows.db)
+        new = [
+            schedule_changes.new_schedule(
+                self._rows, self._columns(name) | {"seen_at": now}, now
+            )
+            for name in names
+        ]
+        # Another process may add them at the same time.
+        self._rows.bulk_create(new, ignore_conflicts=True)
+        self._done.added.extend(names)
+
+    def _disable(self, names: list[str]) -> None:
+        """Disable those of these schedules that no worker declares any more."""
+        found = [row for row in self._read(names) if row.origin == CODE and row.enabled]
+        declared = confirmed(found)
+        gone = [row for row in found if row.name not in declared]
+        written = self._write({row: {"enabled": False} for row in gone})
+        for row in gone:
+            report = self._done.disabled if row.pk in written else self._done.busy
+            report.append(row.name)
+
+    def _read(self, names: list[str]) -> list[Any]:
+        named = self._rows.filter(name__in=names)
+        return list(scheduled.read(named.only("name", "former", "module", *_COMPARED)))
+
+    def _write(self, changes: dict[Any, dict[str, Any]]) -> set[int]:
+        """Change the rows that are neither locked nor changed since the read; return their ids."""
+        if not changes:
+            return set()
+        read, state = {row.pk: row for row in changes}, attrgetter(*_COMPARED)
+        values = {}
+        with schedule_changes.write_transaction(self._rows):
+            locked = db.lock_available(db.with_ids(self._rows, read).order_by("pk"))
+            now = db.database_now(self._rows.db)
+            for row in locked:
+                if state(row) == state(read[row.pk]):
+                    values[row.pk] = schedule_changes.apply(row, changes[row], now)
+                    if row.enabled:
+                        values[row.pk]["seen_at"] = now
+            db.update_each(self._rows, values)
+        return set(values)
+
+    def _columns(self, name: str) -> dict[str, Any]:
+        task, rule = self._declared[name]
+        return rule.columns(task.name) | {
+            "name": name,
+            "origin": CODE,
+            "enabled": True,
+            "digest": self._digests[name],
+            "module": self._module(name),
+        }
+
+    def _module(self, name: str) -> str:
+        return registry.module_of(self._declared[name][0])[:255]
 
 
-def _change(
-    rows: QuerySet[Any], row: Schedule, columns: dict[str, Any], digest: str
-) -> bool:
-    former = [one for one in row.former if one != digest] + [row.digest]
-    # Compared in the database: at the ends of the calendar, a time that is read differs.
-    timing = {name: columns[name] for name in TIMING}
-    moved = not rows.filter(pk=row.pk, **timing).exists()
-    same = rows.filter(pk=row.pk, digest=row.digest, origin=CODE)
-    if digest in row.former:
-        same = same.filter(seen_at=row.seen_at)
-    return _written(
-        same,
-        digest=digest,
-        former=former[-MOST_FORMER:],
-        seen_at=DatabaseNow(),
-        enabled=True,
-        problem="",
-        problem_at=None,
-        **(
-            scheduled.again()
-            if moved or not row.enabled
-            else {"next_tick": DatabaseNow()}
-        ),
-        **columns,
-    )
-
-
-def _written(chosen: QuerySet[Any], **columns: Any) -> bool:
-    """Change those of these rows that are not locked; return whether there was any."""
-    if not db.has_row_locks(chosen):
-        return bool(chosen.update(**columns))
-    with transaction.atomic(using=chosen.db):
-        free = [row.pk for row in db.lock_available(chosen.only("pk"))]
-        same: QuerySet[Schedule] = QuerySet(Schedule, using=chosen.db)
-        return bool(free and db.with_ids(same, free).update(**columns))
-
-
-def _to_confirm(
-    found: dict[str, Any], declared: dict[str, tuple[TaskOptions, Recurrence]]
-) -> Iterator[Any]:
-    """Yield the rows that are as this code declares them, and whose `seen_at` is to be renewed."""
-    for name in found.keys() & declared.keys():
-        row, (task, rule) = found[name], declared[name]
-        is_same = row.digest == digest_of(rule.columns(task.name))
-        if is_same and _unseen_for(row) > SEEN_EVERY:
-            yield row
+def _steps_of(names: list[str]) -> Iterator[tuple[int, list[str]]]:
+    """Return the number and the names of each step."""
+    return enumerate(names[at : at + STEP] for at in range(0, len(names), STEP))
 
 
 def is_declared(row: Schedule) -> bool:
-    """Whether some worker's code still declares it. `row`: from jobs.scheduled.read()."""
-    return row.origin == CODE and row.enabled and not _is_gone(row)
+    """Whether some worker's code still declares it."""
+    return row.origin == CODE and row.enabled and bool(confirmed([row]))
 
 
-def _is_gone(row: Any) -> bool:
-    return _unseen_for(row) > GONE_AFTER
-
-
-def _is_ours(row: Any) -> bool:
-    """Whether this project's workers import the module that declares it."""
-    return not row.module or registry.is_discoverable(row.module)
-
-
-def _unseen_for(row: Any) -> timedelta:
-    # Null in rows that were made in other ways, such as by a fixture.
-    return timedelta.max if row.seen_at is None else row.read_at - row.seen_at
+def _is_ours(module: str | None) -> bool:
+    """Whether this project's workers import the module that declares a schedule."""
+    return not module or registry.is_discoverable(module)
 
 
 def digest_of(columns: dict[str, Any]) -> str:

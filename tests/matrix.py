@@ -79,6 +79,7 @@ STATEMENTS = _files(
     "retry",
     "retry_now",
     "runner",
+    "schedule_changes",
     "schedule_plans",
     "settle",
     "steps",

@@ -8,7 +8,7 @@ from django_leasequeue import every
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import scheduled
 from django_leasequeue.models import Duty, Job, Schedule
-from tests import tasks  # noqa: F401, registered
+from tests import tasks
 
 SECOND = timedelta(seconds=1)
 # Of most schedules here: long enough that a slow test does not get to the next tick.
@@ -36,6 +36,11 @@ def a_schedule(rule=None, *, task="tests.tasks.add", ago=HALF, name="s", **colum
     values = {**rule.columns(task), "created_at": made, "since": made, **columns}
     values.setdefault("next_tick", made)
     return Schedule.objects.create(name=name, **values)
+
+
+def put(name="s", when=None, task=tasks.add, args=(1, 2), **options):
+    """Call Schedule.objects.put(); every hour unless `when` is given."""
+    return Schedule.objects.put(name, task, when or every(hours=1), args, **options)
 
 
 def tick(schedule):

@@ -9,7 +9,7 @@ def main():
     """Tick, and say so once it is about to."""
     django.setup()
     from django_leasequeue.tasks import registry
-    from django_leasequeue.worker.child.background import Scheduler
+    from django_leasequeue.worker.child.scheduler import Scheduler
 
     registry.autodiscover()
     ticker = Scheduler("default")

@@ -1,5 +1,8 @@
 """Check and store a schedule that is made or changed in the admin."""
 
+import contextlib
+import json
+from copy import copy
 from datetime import datetime
 from typing import Any
 
@@ -8,13 +11,15 @@ from django.conf import settings
 from django.core.exceptions import ValidationError
 from django.db import router
 from django.utils import timezone
+from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext_lazy as _
 
-from django_leasequeue.db import DatabaseNow
+from django_leasequeue.clock import local_time
+from django_leasequeue.db import database_now
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
-from django_leasequeue.jobs import scheduled
+from django_leasequeue.jobs import schedule_changes, scheduled
 from django_leasequeue.models import Schedule
-from django_leasequeue.schedules import TIMING
+from django_leasequeue.schedules import digest_of
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.cron import CRON
 from django_leasequeue.tasks.errors import message_of
@@ -59,8 +64,21 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
         ),
     )
 
+    # A digest of each value as the page showed it, by which the user's edits are told from
+    # changes that others have made since.
+    shown = forms.JSONField(label="", required=False, widget=forms.HiddenInput)
+
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
+        if "task" in self.fields:
+            _suggest_tasks(self.fields["task"])
+        if self.instance.pk is None:
+            if "tz" in self.fields:
+                self.fields["tz"].initial = settings.TIME_ZONE
+        else:
+            self.initial["shown"] = {
+                name: _digest(getattr(self.instance, name)) for name in FIELDS
+            }
         for name in ("starts_at", "ends_at"):
             at = self.initial.get(name)
             # Without USE_TZ Django shows a time as it stands, and reads it as local.
@@ -96,6 +114,8 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
             except OverflowError:
                 text = _("%(value)s does not exist in UTC.")
                 self.add_error(name, text % {"value": data[name]})
+        if not self.errors and self.instance.pk is not None:
+            self._merge(data)
         if not self.errors:
             try:
                 self._check(data)
@@ -104,6 +124,28 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
             except (UnknownTask, UndiscoverableTask) as error:
                 self.add_error("task", message_of(error))
         return data
+
+    def _merge(self, data: dict[str, Any]) -> None:
+        """Take the stored value of each field that the user left alone; tell of conflicts."""
+        stored, sent = self.initial["shown"], data.get("shown")
+        shown = stored | (sent if isinstance(sent, dict) else {})
+        self.changed_data = []
+        for name in filter(self.fields.__contains__, FIELDS):
+            value = getattr(self.instance, name)
+            if _digest(data[name]) in (shown[name], stored[name]):
+                data[name] = value
+            elif shown[name] == stored[name]:
+                self.changed_data.append(name)
+            else:
+                text = _(
+                    "This was changed to %(value)s after you opened the page. Save again to "
+                    "replace that with your value."
+                )
+                self.add_error(name, text % {"value": _as_text(value)})
+                shown[name] = stored[name]
+        resent: Any = copy(self.data)
+        resent[self.add_prefix("shown")] = json.dumps(shown)
+        self.data = resent
 
     def _check(self, data: dict[str, Any]) -> None:
         if not isinstance(data["options"], dict):
@@ -131,16 +173,43 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
             self.add_error("name", error)
 
     def store(self, schedule: Any) -> None:
-        """Store the columns of the form alone: workers may write the others meanwhile."""
+        """Store what the user has edited: workers and other users may write the rest meanwhile."""
         rows = Schedule.objects.using(router.db_for_write(Schedule))
         values = {name: getattr(schedule, name) for name in FIELDS}
         if schedule.pk is None:
-            now = DatabaseNow()
-            made = rows.create(created_at=now, **values, **scheduled.anew())
-            schedule.pk = made.pk
+            new = schedule_changes.new_schedule(rows, values, database_now(rows.db))
+            new.save(using=rows.db)
+            schedule.pk = new.pk
         else:
-            moved = {*TIMING, "enabled"}.intersection(self.changed_data)
-            due = scheduled.again() if moved else {"next_tick": DatabaseNow()}
-            values |= {"problem": "", "problem_at": None, **due}
-            rows.filter(pk=schedule.pk).update(**values)
+            # By the instance's values, which a project's save_model() may have set as well.
+            stored = self.initial["shown"]
+            edited = {
+                name: value
+                for name, value in values.items()
+                if _digest(value) != stored[name]
+            }
+            schedule_changes.change(rows, [schedule.pk], edited)
         schedule.refresh_from_db(using=rows.db)
+
+
+def _suggest_tasks(field: forms.Field) -> None:
+    """Let the browser suggest the names of tasks. The widget stays, since themes have their own."""
+    with contextlib.suppress(Exception):  # the system checks report a broken module
+        registry.autodiscover()
+    options = format_html_join("", '<option value="{}">', zip(registry.names()))
+    field.widget.attrs["list"] = "leasequeue-tasks"
+    field.help_text = format_html(
+        '{}<datalist id="leasequeue-tasks">{}</datalist>', field.help_text, options
+    )
+
+
+def _digest(value: Any) -> str:
+    if isinstance(value, datetime):
+        value = value.replace(microsecond=0)  # as the form shows it
+    return digest_of({"value": value})
+
+
+def _as_text(value: Any) -> str:
+    if isinstance(value, datetime):
+        return local_time(value)
+    return json.dumps(value, ensure_ascii=False)

@@ -25,8 +25,9 @@ from django_leasequeue.admin.base import ReadOnlyAdmin, may, of_admin
 from django_leasequeue.admin.display import group
 from django_leasequeue.admin.schedule_form import FIELDS, ScheduleForm
 from django_leasequeue.jobs import scheduled
+from django_leasequeue.jobs.schedule_changes import CODE
 from django_leasequeue.models import Job, Schedule
-from django_leasequeue.models.schedule import ADMIN, ScheduleQuerySet
+from django_leasequeue.models.schedule import ScheduleQuerySet
 from django_leasequeue.schedules import is_declared, preview
 from django_leasequeue.tasks.errors import message_of
 from django_leasequeue.tasks.job_spec import dispatched_by
@@ -39,7 +40,7 @@ _FORM = "D Y-m-d H:i:s T"
 _times = partial(display.columns, Schedule, clock.local_time)
 
 
-def _decided(*window: Any) -> tuple[Any, ...]:
+def _decided(*window: Any, hidden: Sequence[str] = ()) -> tuple[Any, ...]:
     """Return the fieldsets of what a person decides; `window`: from when on and until when."""
     return (
         group(None, "name", "task", ("kind", "expression", "tz")),
@@ -49,6 +50,7 @@ def _decided(*window: Any) -> tuple[Any, ...]:
             ("missed", "cap", "overlap"),
             window,
             ("limit", "enabled"),
+            *hidden,
         ),
     )
 
@@ -84,7 +86,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
     form = ScheduleForm
     actions = ("pause", "resume", "run_now")
 
-    fieldsets = _decided("starts_at", "ends_at")
+    fieldsets = _decided("starts_at", "ends_at", hidden=["shown"])
     # Of one that the user can't change.
     fixed = _decided(*_times("starts_at", "ends_at"))
     seen: Any = (
@@ -109,7 +111,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         self, request: HttpRequest, obj: Schedule | None = None
     ) -> bool:
         """False for a schedule of the code, which would undo the change."""
-        is_ours = obj is None or obj.origin == ADMIN
+        is_ours = obj is None or obj.origin != CODE
         return is_ours and admin.ModelAdmin.has_change_permission(self, request, obj)
 
     def has_delete_permission(

@@ -59,7 +59,7 @@ def _broken_schedules(alias: str) -> Iterator[CheckMessage]:
                 "W114",
                 f"The schedule {schedule.name!r} in {alias!r} makes no jobs: "
                 f"{schedule.problem}",
-                "Mend it in the code, or in the admin if it was made there.",
+                "Mend it where it was made: in the code, by put(), or in the admin.",
             )
 
 

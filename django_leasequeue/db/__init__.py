@@ -56,6 +56,7 @@ from django_leasequeue.db.locks import (
     reads_are_fresh,
     take_write_lock,
     unwritable_jobs,
+    update_each,
     update_free,
     with_ids,
     without_index,

@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 from django.core.exceptions import EmptyResultSet
 from django.db import DatabaseError, Error, models, transaction
 from django.db.models import Case, Q, QuerySet, Value, When
+from django.db.models.expressions import RawSQL
 from django.db.models.lookups import Exact, Lookup
 
 from django_leasequeue import clock
@@ -145,6 +146,26 @@ def with_ids(
     """
     found = rows.filter(without_index(Q(**condition), using=rows.db), _Keys(ids))
     return _FoundByKey(found.model, found.query, found.db)
+
+
+def update_each(rows: models.QuerySet[Any], changes: dict[int, dict[str, Any]]) -> int:
+    """Give each row its own values, by id, in one statement; return how many rows had any.
+
+    Django's bulk_update() takes far longer to build such a statement than the database to run it.
+    """
+    connection = transaction.get_connection(rows.db)
+    quote, meta = connection.ops.quote_name, rows.model._meta
+    cases = {}
+    for name in sorted(set[str]().union(*changes.values())):
+        field = meta.get_field(name)
+        values = {pk: row[name] for pk, row in changes.items() if name in row}
+        whens = " ".join(f"WHEN {pk:d} THEN %s" for pk in values)
+        cases[name] = RawSQL(
+            f"CASE {quote(meta.pk.column)} {whens} ELSE {quote(field.column)} END",
+            [field.get_db_prep_save(value, connection) for value in values.values()],
+        )
+    ids = [pk for pk, row in changes.items() if row]
+    return with_ids(rows, ids).update(**cases) if ids else 0
 
 
 def but_for(rows: models.QuerySet[Any], ids: Iterable[int]) -> models.QuerySet[Any]:

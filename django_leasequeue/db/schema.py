@@ -68,10 +68,9 @@ class PartialIndex(models.Index):
         return "django_leasequeue.db.PartialIndex", args, kwargs
 
     def __eq__(self, other: object) -> bool:
-        return super().__eq__(other) and (self.where, self.leading) == (
-            getattr(other, "where", None),
-            getattr(other, "leading", None),
-        )
+        if not isinstance(other, PartialIndex):
+            return NotImplemented
+        return self.deconstruct() == other.deconstruct()
 
 
 class PartialUnique(models.UniqueConstraint):

@@ -1,22 +1,22 @@
-"""Schedules make jobs: at their ticks, or now because a person wants it; and their rows' changes.
+"""Schedules make jobs: at their ticks, or now because a person wants it.
 
 At a tick, the schedule's row moves on and the job is stored in one transaction. The worker that
 locks the row does it, and others pass it over. If that worker dies in between, neither has
-happened, and another worker makes the job.
+happened, and another worker makes the job. Schedules that are due together share a transaction.
 """
 
 from copy import deepcopy
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from django.db import IntegrityError, transaction
-from django.db.models import Case, F, Q, QuerySet, When
+from django.db import Error, IntegrityError, transaction
+from django.db.models import Q, QuerySet
 
 from django_leasequeue import clock, db, signals
 from django_leasequeue.concurrency import Concurrency
 from django_leasequeue.dedup import Dedup, DispatchOutcome, as_dedup
 from django_leasequeue.exceptions import DedupConflict
-from django_leasequeue.fields import NOW, UTCDateTimeField
+from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import dispatch
 from django_leasequeue.jobs.queues import fitting
 from django_leasequeue.tasks import registry
@@ -27,15 +27,16 @@ from django_leasequeue.tasks.job_spec import (
     PreparedJob,
     prepare_job,
 )
-from django_leasequeue.tasks.recurrence import SKIP, due
+from django_leasequeue.tasks.recurrence import SKIP, Due, due
 
 # Seconds for which the dispatch of a schedule's jobs is repeated through passing trouble.
 RERUN_FOR = 5.0
-# Seconds for which a pause, a resume or the note of a problem is repeated through it.
+# Seconds for which the note of a problem is repeated through it.
 SCHEDULE_RERUN_FOR = 10.0
 # Seconds after which the rest of many ticks is left to another transaction: this one locks a row,
 # on SQLite the whole database, and would be ended if it took too long.
 _LONG = 0.5
+_MISSED = "It was missed, and those are not run."
 _OPTIONS = (
     "queue",
     "priority",
@@ -105,25 +106,32 @@ def _make_due(rows: QuerySet[Any], jobs: QuerySet[Any], pk: int) -> TickResult |
         now = schedule.read_at
         if schedule.next_tick is None or schedule.next_tick > now:
             return None
-        coming = next_tick(schedule, now)
-        if coming is None or coming > now:
+        passed = _passed_ticks(schedule)
+        if passed.passed is None:
             same = rows.filter(pk=pk, next_tick=schedule.next_tick)
-            same.update(next_tick=coming)
+            same.update(next_tick=next_tick(schedule, now))
             return TickResult(schedule, [], "")
-        registry.get(schedule.task)
-        since = counted_from(schedule)
-        passed = due(schedule.ticks, since, now, schedule.missed, schedule.cap)
-        assert passed.passed is not None  # since next_tick() found one
         fired, left = _make_jobs(schedule, jobs, passed.ticks)
         if left:
             last = passed.ticks[-left - 1]
             _write(rows, schedule, fired, last)
             return fired
         if passed.missed:
-            fired = fired._replace(skipped_why="It was missed, and those are not run.")
+            fired = fired._replace(skipped_why=_MISSED)
             schedule.skipped_tick = passed.passed
         _write(rows, schedule, fired, passed.passed)
         return fired
+
+
+def _passed_ticks(schedule: Any) -> Due:
+    """Return the ticks that are due. Raises UnknownTask, or ValueError for a bad expression."""
+    now = schedule.read_at
+    coming = next_tick(schedule, now)
+    if coming is None or coming > now:
+        return Due([], None, False)
+    registry.get(schedule.task)
+    since = counted_from(schedule)
+    return due(schedule.ticks, since, now, schedule.missed, schedule.cap)
 
 
 def _make_jobs(
@@ -139,13 +147,19 @@ def _make_jobs(
         if place and clock.now() > ends:
             return TickResult(schedule, made, skipped), len(ticks) - place
         job, why = _make_job(schedule, jobs, tick)
-        if job is not None:
-            made.append(job)
-            schedule.fired += 1
-            schedule.last_job = job.pk
-        if why:
-            skipped, schedule.skipped_tick = why, tick
+        made += _count(schedule, tick, job, why).jobs
+        skipped = why or skipped
     return TickResult(schedule, made, skipped), 0
+
+
+def _count(schedule: Any, tick: datetime, job: Any, why: str) -> TickResult:
+    """Note in the instance what one tick came to: a job, a reason against a new one, or both."""
+    if job is not None:
+        schedule.fired += 1
+        schedule.last_job = job.pk
+    if why:
+        schedule.skipped_tick = tick
+    return TickResult(schedule, [] if job is None else [job], why)
 
 
 def _make_job(schedule: Any, jobs: QuerySet[Any], tick: datetime) -> tuple[Any, str]:
@@ -160,6 +174,17 @@ def _write(
     rows: QuerySet[Any], schedule: Any, fired: TickResult, passed: datetime
 ) -> None:
     """Record that all ticks up to `passed` are dealt with, unless another process has done so."""
+    columns = _after_ticks(rows, fired, passed)
+    earlier = Q(last_tick__isnull=True) | Q(last_tick__lt=passed)
+    if not rows.filter(earlier, pk=schedule.pk).update(**columns):
+        raise _Overtaken
+
+
+def _after_ticks(
+    rows: QuerySet[Any], fired: TickResult, passed: datetime
+) -> dict[str, Any]:
+    """Return the columns of a schedule whose ticks up to `passed` are dealt with."""
+    schedule = fired.schedule
     schedule.last_tick = passed
     columns = {
         "last_tick": passed,
@@ -172,32 +197,116 @@ def _write(
     if fired.skipped_why:
         columns["skipped_tick"] = schedule.skipped_tick
         columns["skipped_why"] = fitting(rows, "skipped_why", fired.skipped_why)
-    earlier = Q(last_tick__isnull=True) | Q(last_tick__lt=passed)
-    if not rows.filter(earlier, pk=schedule.pk).update(**columns):
-        raise _Overtaken
+    return columns
+
+
+# Many schedules that are due together
+
+
+class BatchResult(NamedTuple):
+    """What became of the schedules of a batch, by id. Those not named were locked or not due."""
+
+    done: dict[int, TickResult]
+    # Unchanged, since their rows ask for what can't be done.
+    broken: dict[int, Exception]
+    # Unchanged, and left to make_due_jobs(): they have several ticks to run, or share a dedup id.
+    left: list[int]
+
+
+def make_batch(rows: QuerySet[Any], jobs: QuerySet[Any], ids: list[int]) -> BatchResult:
+    """Make the due jobs of these schedules in one transaction, by a fixed number of statements.
+
+    It does not send `before_schedule`. Raises what dispatch_many() raises; then nothing has
+    changed, and make_due_jobs() finds out which schedule is the cause.
+    """
+    return db.retry_transient(rows.db, RERUN_FOR, _make_batch, rows, jobs, ids)
+
+
+def _make_batch(
+    rows: QuerySet[Any], jobs: QuerySet[Any], ids: list[int]
+) -> BatchResult:
+    result = BatchResult({}, {}, [])
+    changes: dict[int, dict[str, Any]] = {}
+    # By dedup id, or by the schedule's id for a job without one.
+    planned: dict[Any, tuple[Any, datetime, PreparedJob]] = {}
+
+    def record(schedule: Any, tick: datetime, job: Any, why: str) -> None:
+        fired = result.done[schedule.pk] = _count(schedule, tick, job, why)
+        changes[schedule.pk] = _after_ticks(rows, fired, tick)
+
+    with db.write_transaction(jobs):
+        chosen = db.with_ids(rows, ids, next_tick__lte=db.DatabaseNow())
+        for one in db.lock_available(read(chosen.order_by("pk"))):
+            try:
+                ticks, last, _ = _passed_ticks(one)
+                wanted = (
+                    prepared_job(one, one.args, one.kwargs, last, {}) if ticks else None
+                )
+            except Error:
+                raise  # from a task's dedup function: the transaction may be unusable
+            except Exception as error:
+                result.broken[one.pk] = error
+                continue
+            if last is None:
+                result.done[one.pk] = TickResult(one, [], "")
+                changes[one.pk] = {"next_tick": next_tick(one, one.read_at)}
+            elif wanted is None:
+                record(one, last, None, _MISSED)
+            elif len(ticks) > 1 or wanted.key in planned:
+                result.left.append(one.pk)
+            else:
+                planned[wanted.key or one.pk] = (one, last, wanted)
+        stored = dispatch.dispatch_many(jobs, [plan[-1] for plan in planned.values()])
+        for (one, tick, wanted), answer in zip(planned.values(), stored, strict=True):
+            record(one, tick, *_job_and_reason(wanted, *answer))
+        db.update_each(rows, changes)
+    return result
+
+
+# Runs by hand
 
 
 def run_now(
-    rows: QuerySet[Any], ids: list[int], jobs: QuerySet[Any], by: str
+    rows: QuerySet[Any],
+    ids: list[int],
+    jobs: QuerySet[Any],
+    by: str,
+    args: Any,
+    kwargs: Any,
 ) -> list[tuple[Any, DispatchOutcome]]:
     """Dispatch a job of each of these schedules, all or none; return (job, outcome) of each.
 
+    `args`, `kwargs`: None for the schedule's own.
     Outside a transaction it is repeated through passing trouble for 5 s. Raises what a
     dispatch raises.
     """
-    return db.retry_transient(rows.db, RERUN_FOR, _run_now, rows, ids, jobs, by)
+    return db.retry_transient(
+        rows.db, RERUN_FOR, _run_now, rows, ids, jobs, by, args, kwargs
+    )
 
 
 def _run_now(
-    rows: QuerySet[Any], ids: list[int], jobs: QuerySet[Any], by: str
+    rows: QuerySet[Any],
+    ids: list[int],
+    jobs: QuerySet[Any],
+    by: str,
+    args: Any,
+    kwargs: Any,
 ) -> list[tuple[Any, DispatchOutcome]]:
     meta = {"run_by": by} if by else {}
     known = clean_text(by, LONGEST_ORIGIN)
     done = []
     with db.write_transaction(jobs):
-        for schedule in rows.filter(pk__in=ids).order_by("name"):
-            args, kwargs = schedule.args, schedule.kwargs
-            wanted = prepared_job(schedule, args, kwargs, None, meta)
+        # Schedules are locked before jobs, as by a tick, so that the two can't deadlock.
+        locked = db.lock_rows(db.with_ids(rows, ids))
+        for schedule in sorted(locked, key=lambda one: one.name):
+            wanted = prepared_job(
+                schedule,
+                schedule.args if args is None else args,
+                schedule.kwargs if kwargs is None else kwargs,
+                None,
+                meta,
+            )
             wanted.dispatched_by = wanted.dispatched_by or known or None
             job, outcome = dispatch.dispatch(jobs, wanted)
             done.append((job, outcome))
@@ -269,6 +378,12 @@ def store(jobs: QuerySet[Any], wanted: PreparedJob) -> tuple[Any, str]:
         if not db.is_violation(error, jobs.model, "schedule", "tick"):
             raise
         return None, "There is a job of this tick already."
+    return _job_and_reason(wanted, job, outcome)
+
+
+def _job_and_reason(
+    wanted: PreparedJob, job: Any, outcome: DispatchOutcome
+) -> tuple[Any, str]:
     if outcome is DispatchOutcome.ADDED:
         return job, ""
     if outcome is DispatchOutcome.SKIPPED:
@@ -278,7 +393,7 @@ def store(jobs: QuerySet[Any], wanted: PreparedJob) -> tuple[Any, str]:
     return job, f"Job {job.pk}, which holds the dedup id, was {done}."
 
 
-# What is written to a schedule's row: a tick dealt with, a pause, a problem
+# A schedule's row: its next tick, and its problem
 
 
 def read(rows: QuerySet[Any]) -> QuerySet[Any]:
@@ -303,45 +418,6 @@ def next_tick(schedule: Any, now: datetime) -> datetime | None:
 def counted_from(schedule: Any) -> datetime:
     """Return the time after which no tick has been dealt with."""
     return max(schedule.since, schedule.last_tick or schedule.since)
-
-
-def pause(rows: QuerySet[Any], ids: list[int], by: str) -> int:
-    """Pause these schedules, so that they make no jobs; return how many were not paused before."""
-    running = db.with_ids(rows, ids, paused_at__isnull=True)
-    return db.retry_transient(
-        rows.db,
-        SCHEDULE_RERUN_FOR,
-        running.update,
-        paused_at=db.DatabaseNow(),
-        paused_by=fitting(rows, "paused_by", by),
-        next_tick=None,
-    )
-
-
-def resume(rows: QuerySet[Any], ids: list[int]) -> int:
-    """Resume these schedules from now on; return how many were paused."""
-    paused = db.with_ids(rows, ids, paused_at__isnull=False)
-    columns = {"paused_at": None, **again()}
-    return db.retry_transient(rows.db, SCHEDULE_RERUN_FOR, paused.update, **columns)
-
-
-def anew() -> dict[str, Any]:
-    """Return the columns by which a new schedule counts from now; a worker finds its next tick."""
-    return {"since": db.DatabaseNow(), "next_tick": db.DatabaseNow()}
-
-
-def again() -> dict[str, Any]:
-    """Return the columns by which an existing schedule counts from now.
-
-    A last tick that is still to come, since a clock was ahead, is set to now.
-    """
-    now = db.DatabaseNow()
-    last_tick = Case(
-        When(last_tick__gt=now, then=now),
-        default=F("last_tick"),
-        output_field=UTCDateTimeField(),
-    )
-    return {**anew(), "last_tick": last_tick}
 
 
 def note_problem(rows: QuerySet[Any], pk: int, problem: str) -> bool:

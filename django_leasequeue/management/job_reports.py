@@ -1,4 +1,4 @@
-"""Answer the verbs of `manage.py jobs` that only look: list, show, why, stats, schedules, workers.
+"""Answer the verbs of `manage.py jobs` that only look: list, show, why, stats, workers.
 
 Each has a help text, a function that adds its options, and one that prints the answer. That one
 returns a sentence if it could not be given, which ends the command with 1.
@@ -26,7 +26,7 @@ from django_leasequeue.management.job_choice import (
     with_now,
 )
 from django_leasequeue.management.terminal import a_span
-from django_leasequeue.models import Job, Schedule, Step
+from django_leasequeue.models import Job, Step
 from django_leasequeue.monitoring import (
     MOST_COUNTED,
     QueueFigures,
@@ -36,7 +36,6 @@ from django_leasequeue.monitoring import (
 )
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.cron import CRON
 from django_leasequeue.worker.log import plural
 
 # --- jobs list
@@ -116,52 +115,6 @@ def _when(row: dict[str, Any]) -> str:
 def _ago(row: dict[str, Any], name: str) -> str:
     since = row[name]
     return "-" if since is None else span((row["now"] - since).total_seconds())
-
-
-# --- jobs schedules
-
-SCHEDULES_HELP = (
-    "List schedules: what each runs and when, its last and next tick, and its trouble."
-)
-_TEXTS = ("name", "task", "kind", "expression", "tz", "origin", "state", "problem")
-_FACTS = ("last_tick", "next_tick", "fired", "last_job", "paused_at", "paused_by")
-
-
-def list_schedules(console: Console) -> str | None:
-    """Print the list."""
-    rows = Schedule.objects.using(console.database).order_by("name")
-    found = list(rows.defer("args", "kwargs", "options", "former"))
-    if console.wants_json:
-        names = (*_TEXTS, *_FACTS)
-        console.json([{name: getattr(one, name) for name in names} for one in found])
-        return None
-    if not found:
-        console.screen.text(
-            "There is no schedule. Workers store those that tasks declare as they start, "
-            "and 'manage.py syncschedules' does at once."
-        )
-        return None
-    titles = ("schedule", "state", "when", "task", "last tick", "next tick", "jobs")
-    console.screen.table(
-        titles, map(_schedule_cells, found), {"schedule", "when", "task"}
-    )
-    for one in found:
-        if one.problem:
-            console.screen.text(f"{one.name}: {one.problem}")
-    return None
-
-
-def _schedule_cells(one: Schedule) -> tuple[Any, ...]:
-    when = one.expression_text
-    if one.kind == CRON:
-        when += f" {one.tz}"
-    # The tick that a broken one fails at is past.
-    ticks = (_time(one.last_tick), _time(None if one.problem else one.next_tick))
-    return one.name, one.state, when, one.task, *ticks, one.fired
-
-
-def _time(instant: Any) -> str | None:
-    return None if instant is None else local_time(instant)
 
 
 # --- jobs show

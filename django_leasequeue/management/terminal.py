@@ -4,6 +4,7 @@ Everything is made safe first, since a job's texts could hold codes that a termi
 """
 
 import argparse
+import getpass
 import io
 import json
 import os
@@ -75,6 +76,16 @@ class Screen:
         for row in rows:
             table.add_row(*map(self._cell, row))
         self._write(table)
+
+    def fits(self, titles: Sequence[str], rows: Iterable[Sequence[Any]]) -> bool:
+        """Whether a table has room without folding or cutting a cell."""
+        if not self._is_terminal:
+            return True
+        widths = [
+            max(self._cell(value).cell_len for value in column)
+            for column in zip(titles, *rows, strict=True)
+        ]
+        return sum(widths) + 2 * (len(widths) - 1) <= Console(file=io.StringIO()).width
 
     def facts(self, facts: Iterable[tuple[str, Any]]) -> None:
         """Write names and what they are, one pair a line."""
@@ -179,6 +190,14 @@ def add_database(parser: argparse.ArgumentParser) -> None:
 def database_of(arguments: dict[str, Any]) -> str:
     """Return the alias that a command was given; as routed if none, or None, was."""
     return arguments["database"] or router.db_for_write(Job)
+
+
+def system_user() -> str:
+    """Return the name of the operating system's user, "" if there is none."""
+    try:
+        return getpass.getuser()
+    except (ImportError, KeyError, OSError):
+        return ""  # a process in a container may have no name
 
 
 def a_span(text: str) -> float:

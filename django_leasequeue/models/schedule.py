@@ -1,18 +1,32 @@
 """The Schedule table: which tasks run by themselves, when, and which ticks are dealt with."""
 
-from typing import TYPE_CHECKING, ClassVar
+import hashlib
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, ClassVar
 
+from asgiref.sync import sync_to_async
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
+from django_leasequeue.dedup import check_text
 from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeField
-from django_leasequeue.jobs import scheduled
-from django_leasequeue.managers import Dispatch, VerbQuerySet, queryset_only
+from django_leasequeue.jobs import schedule_changes, scheduled
+from django_leasequeue.jobs.schedule_changes import ADMIN, CODE
+from django_leasequeue.managers import (
+    Dispatch,
+    VerbQuerySet,
+    _complete,
+    alters_data,
+    queryset_only,
+)
 from django_leasequeue.models.job import Job
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.cron import CRON, EVERY, Ticks
 from django_leasequeue.tasks.cron import make_ticks as _make_ticks
+from django_leasequeue.tasks.job_spec import TaskLike
 from django_leasequeue.tasks.options import LONGEST_NAME
 from django_leasequeue.tasks.recurrence import (
     ALL,
@@ -23,13 +37,104 @@ from django_leasequeue.tasks.recurrence import (
     LONGEST_SCHEDULE,
     NONE,
     SKIP,
+    Recurrence,
 )
 
-CODE, ADMIN = "code", "admin"
+# A schedule has left the code once no worker has confirmed it for so long. Workers do so once a
+# minute; one may miss a time, and be slow.
+GONE_AFTER = timedelta(seconds=150)
+_PUT_OPTIONS = [
+    name
+    for name in Recurrence.__dataclass_fields__
+    if name not in ("kind", "text", "tz", "name")
+]
 
 
 class ScheduleQuerySet(VerbQuerySet["Schedule"]):
-    """Schedules; pause, resume and run now act on those of the queryset."""
+    """Schedules: put() stores one; the other verbs act on those of the queryset."""
+
+    @alters_data
+    def put(
+        self,
+        name: str,
+        task: TaskLike,
+        when: Recurrence,
+        args: Sequence[Any] | None = None,
+        kwargs: dict[str, Any] | None = None,
+        **options: Any,
+    ) -> "Schedule":
+        """Create or change the schedule of this name, in the caller's transaction; return it.
+
+        `task`: a task, or its registered name. `when`: `cron(...)` or `every(...)`. `args`,
+        `kwargs` and `options` are those of `cron`, and replace what `when` has. A change keeps the
+        schedule's pause, last tick and counts. Putting the same again writes nothing.
+
+        Raises ValueError for a name that the code declares, and what a dispatch raises for the
+        task, its arguments and options; then nothing is stored.
+        """
+        rows = self._rows()
+        check_text("name of a schedule", name, LONGEST_SCHEDULE)
+        if not isinstance(when, Recurrence):
+            raise TypeError(f"when must be cron(...) or every(...), not {when!r}.")
+        if when.name not in (None, name):
+            raise ValueError(
+                f"The schedule {name!r} can't also have name={when.name!r}. Leave that out."
+            )
+        for option in options:
+            if option not in _PUT_OPTIONS:
+                raise TypeError(
+                    f"put() has no option {option!r}. There are {', '.join(_PUT_OPTIONS)}."
+                )
+        if args is not None:
+            options["args"] = args
+        if kwargs is not None:
+            options["kwargs"] = kwargs
+        columns = replace(when, **options).columns(registry.resolve(task).name)
+        scheduled.check(Schedule(name=name, **columns))
+        if name in _declared_here():
+            raise _declared_error(name)
+        with db.saying_what_to_migrate(rows):
+            return schedule_changes.put(rows, name, columns, _refuse_declared)
+
+    @alters_data
+    async def aput(
+        self,
+        name: str,
+        task: TaskLike,
+        when: Recurrence,
+        args: Sequence[Any] | None = None,
+        kwargs: dict[str, Any] | None = None,
+        **options: Any,
+    ) -> "Schedule":
+        """See put()."""
+        return await sync_to_async(self.put)(name, task, when, args, kwargs, **options)
+
+    @alters_data
+    def create(self, **kwargs: Any) -> "Schedule":
+        """Insert a row exactly as given, unchecked. To make a schedule, use put()."""
+        return super().create(**kwargs)
+
+    @alters_data
+    def remove(self, *names: str) -> int:
+        """Delete the schedules of these names, or of this filter; return how many there were.
+
+        In the caller's transaction. Jobs that they have made stay. Raises ValueError, and deletes
+        none, if the code declares one of them.
+        """
+        for name in names:
+            check_text("name of a schedule", name, LONGEST_SCHEDULE)
+        query = self.query
+        if not (names or query.where or query.is_sliced or query.combinator):
+            raise TypeError(
+                "Say which schedules to remove: remove(name) or filter(...).remove()."
+            )
+        rows, ids = (self.filter(name__in=names) if names else self)._chosen()
+        return schedule_changes.remove(rows, ids, _refuse_declared)
+
+    @alters_data
+    async def aremove(self, *names: str) -> int:
+        """See remove()."""
+        return await sync_to_async(self.remove)(*names)
 
     @queryset_only
     def pause(self, *, by: str = "") -> int:
@@ -39,18 +144,38 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
         how many were not paused before.
         """
         rows, ids = self._chosen()
-        return scheduled.pause(rows, ids, by)
+        return schedule_changes.pause(rows, ids, by)
+
+    @queryset_only
+    async def apause(self, *, by: str = "") -> int:
+        """See pause()."""
+        return await sync_to_async(self.pause)(by=by)
 
     @queryset_only
     def resume(self) -> int:
-        """Let these make jobs again, from now on. Returns how many were paused."""
+        """Let these make jobs again, from now on. Returns how many were paused.
+
+        At most 500 in a transaction, or all in the caller's.
+        """
         rows, ids = self._chosen()
-        return scheduled.resume(rows, ids)
+        return schedule_changes.resume(rows, ids)
 
     @queryset_only
-    def run_now(self, *, by: str = "") -> list[Dispatch]:
+    async def aresume(self) -> int:
+        """See resume()."""
+        return await sync_to_async(self.resume)()
+
+    @queryset_only
+    def run_now(
+        self,
+        *,
+        by: str = "",
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+    ) -> list[Dispatch]:
         """Make a job of each of these now, beside its ticks, also of one that is paused.
 
+        `args`, `kwargs`: each replaces the schedule's own, for this job alone.
         `by`: who runs them, kept in the job's `meta["run_by"]`. Returns one Dispatch each, in
         order of their names. If the last job of a schedule has not finished, the Dispatch has
         that job, unless the schedule's overlap is "allow". Raises what a dispatch raises; then
@@ -58,9 +183,22 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
         """
         rows, ids = self._chosen()
         jobs: models.QuerySet[Job] = models.QuerySet(Job, using=rows.db)
-        for task in rows.filter(pk__in=ids).values_list("task", flat=True):
+        for task in db.with_ids(rows, ids).values_list("task", flat=True):
             registry.resolve(task)
-        return [Dispatch(*pair) for pair in scheduled.run_now(rows, ids, jobs, by)]
+        done = scheduled.run_now(rows, ids, jobs, by, args, kwargs)
+        return [Dispatch(*pair) for pair in done]
+
+    @queryset_only
+    async def arun_now(
+        self,
+        *,
+        by: str = "",
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+    ) -> list[Dispatch]:
+        """See run_now()."""
+        done = await sync_to_async(self.run_now)(by=by, args=args, kwargs=kwargs)
+        return await sync_to_async(_complete)(done)
 
 
 if TYPE_CHECKING:  # see managers.JobManager
@@ -74,8 +212,8 @@ else:
 class Schedule(models.Model):
     """When a task runs by itself.
 
-    Declared on a task and stored by workers, or made in the admin. The ticks up to `last_tick`
-    are dealt with, each by at most one job.
+    Declared on a task and stored by workers, made by put(), or made in the admin. The ticks up to
+    `last_tick` are dealt with, each by at most one job.
     """
 
     id = models.BigAutoField(primary_key=True)
@@ -121,10 +259,10 @@ class Schedule(models.Model):
     # How many jobs it makes in all, without runs by hand.
     limit = models.PositiveIntegerField(_("limit"), null=True, blank=True)
 
-    # Who decides the columns above: the code or the admin.
+    # Who decides the columns above: "code", "admin", or "runtime" for put().
     origin = ExactCharField(_("origin"), max_length=8, default=ADMIN)
     # For a schedule of the code: a digest of what is declared; those of earlier declarations, the
-    # newest last; and when a worker last confirmed that its code declares it.
+    # newest last; and when a worker last confirmed that its code declares it: see confirmed().
     digest = ExactCharField(_("digest"), max_length=64, default="", blank=True)
     former = JSONTextField(_("former digests"), default=list, blank=True)
     seen_at = UTCDateTimeField(_("seen at"), null=True)
@@ -140,8 +278,7 @@ class Schedule(models.Model):
     # Only later ticks count. Moved by a change of the schedule's times, and by a resume.
     since = UTCDateTimeField(_("since"))
     last_tick = UTCDateTimeField(_("last tick"), null=True)
-    # When a worker has to look at it: at the next tick, or at once after a change. Null if it is
-    # paused, disabled or ended.
+    # When a worker has to look at it: at the next tick. Null if it is paused, disabled or ended.
     next_tick = UTCDateTimeField(_("next tick"), null=True)
     # How many jobs its ticks have made; and its last job, be it of a tick or a run by hand.
     fired = models.PositiveIntegerField(_("jobs made"), default=0)
@@ -168,6 +305,10 @@ class Schedule(models.Model):
                 name="leasequeue_next_tick",
                 where={"next_tick__isnull": False},
                 fields=["next_tick"],
+            ),
+            # Workers find the code's schedules without reading the others.
+            models.Index(
+                name="leasequeue_origin", fields=["origin", "enabled", "seen_at"]
             ),
         ]
 
@@ -203,3 +344,70 @@ class Schedule(models.Model):
         if self.problem:
             return "broken"
         return "ended" if self.next_tick is None else "active"
+
+
+# Which schedules the code of live workers declares
+
+
+class Declaration(models.Model):
+    """All schedules that one version of the code declares, if they are many.
+
+    Its workers renew this one row instead of each schedule's `seen_at`.
+    """
+
+    id = models.BigAutoField(primary_key=True)
+    # Of `fingerprints`.
+    digest = ExactCharField(max_length=64, unique=True)
+    seen_at = UTCDateTimeField()
+    # The fingerprint() of each schedule, with spaces between them.
+    fingerprints = models.TextField()
+
+    class Meta:
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return self.digest
+
+
+def fingerprint(name: str, digest: str) -> str:
+    """Return a short text that stands for one definition of one schedule."""
+    return hashlib.sha256(f"{digest} {name}".encode()).hexdigest()[:16]
+
+
+def confirmed(schedules: Sequence[Schedule]) -> set[str]:
+    """Return the names of those that a worker has lately declared just as they are stored."""
+    if not schedules:
+        return set()
+    alias = str(schedules[0]._state.db)
+    since = db.database_now(alias) - GONE_AFTER
+    # `seen_at` is null in rows that were made in other ways, such as by a fixture.
+    names = {one.name for one in schedules if one.seen_at and one.seen_at >= since}
+    if len(names) < len(schedules):
+        live = Declaration.objects.using(alias).filter(seen_at__gte=since)
+        listed = set(" ".join(live.values_list("fingerprints", flat=True)).split())
+        names.update(
+            one.name for one in schedules if fingerprint(one.name, one.digest) in listed
+        )
+    return names
+
+
+def _declared_here() -> Mapping[str, Any]:
+    registry.autodiscover()  # a web process need not have imported all tasks
+    return registry.declared()
+
+
+def _refuse_declared(schedules: list[Schedule]) -> None:
+    """Raise ValueError if this code, or that of a live worker, declares one of these."""
+    of_code = [one for one in schedules if one.origin == CODE and one.enabled]
+    if of_code:
+        here = _declared_here()
+        names = confirmed(of_code) | {one.name for one in of_code if one.name in here}
+        if names:
+            raise _declared_error(min(names))
+
+
+def _declared_error(name: str) -> ValueError:
+    return ValueError(
+        f"The code declares the schedule {name!r}, by @task(schedule=...). Change or remove it "
+        "there, or pause it."
+    )

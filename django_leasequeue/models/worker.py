@@ -96,7 +96,7 @@ class Worker(models.Model):
     exclude = JSONTextField(_("excluded queues"), default=list)
     # The names of the tasks it has registered: a job of any other is not run by it.
     tasks = JSONTextField(_("tasks"), default=list)
-    # {"python": …, "django": …, "django_leasequeue": …}
+    # {"python": …, "django": …, "django_leasequeue": …, "protocol": …}
     versions = JSONTextField(_("versions"), default=dict)
     started_at = UTCDateTimeField(_("started at"))
     last_seen_at = UTCDateTimeField(_("last seen at"), db_index=True)

@@ -51,13 +51,14 @@ def register(options: TaskOptions) -> None:
                     else "Rename one of them."
                 )
             )
-    for schedule in options.schedule:
-        rival = _declaring(schedule.name)
-        if rival is not None and _differ(rival, options):
-            raise ValueError(
-                f"Two tasks want a schedule of the name {schedule.name!r}: "
-                f"{_two(rival, options)}. Give one another name=."
-            )
+    wanted = {schedule.name for schedule in options.schedule}
+    for rival in _tasks.values() if wanted else ():
+        for schedule in rival.schedule:
+            if schedule.name in wanted and _differ(rival, options):
+                raise ValueError(
+                    f"Two tasks want a schedule of the name {schedule.name!r}: "
+                    f"{_two(rival, options)}. Give one another name=."
+                )
     for name in (options.name, *options.aliases):
         _tasks[name] = options
     if imports.in_setup():
@@ -98,13 +99,6 @@ def _two(known: TaskOptions, options: TaskOptions) -> str:
     if "<locals>" in one:
         text += " (functools.wraps lets a decorator keep the names of functions)"
     return text
-
-
-def _declaring(schedule: str) -> TaskOptions | None:
-    for options in _tasks.values():
-        if any(one.name == schedule for one in options.schedule):
-            return options
-    return None
 
 
 # Tasks by name

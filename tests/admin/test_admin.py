@@ -266,7 +266,8 @@ def test_173_no_form_loads_a_related_table(admin_client):
             fields = response.context["adminform"].form.fields.values()
             assert not [one for one in fields if isinstance(one, ModelChoiceField)]
             # Of a schedule's few words one is chosen from a list.
-            options = response.content.decode().count("<option")
+            # The suggested tasks, which have no end tags, come from the code.
+            options = response.content.decode().count("</option>")
             assert options == 0 or (model is Schedule and options < 15)
     pages = [
         *(

@@ -2,6 +2,7 @@
 
 import re
 from datetime import UTC, datetime
+from html import unescape
 
 import pytest
 from django.contrib.admin.models import LogEntry
@@ -216,6 +217,43 @@ def test_a_change_leaves_what_workers_write(admin_client):
         url(schedule), typed(name="s", kind="every", expression="7200", tz="UTC")
     )
     assert Schedule.objects.get().since > before.since
+
+
+def shown_by(html):
+    return unescape(re.search(r'name="shown" value="(.*?)"', html)[1])
+
+
+def test_a_new_one_has_the_projects_zone_and_suggests_tasks(admin_client, settings):
+    html = page(admin_client, f"{SCHEDULES}add/")
+    assert f'name="tz" value="{settings.TIME_ZONE}"' in html
+    assert re.search(r'name="task"[^>]* list="leasequeue-tasks"', html)
+    assert '<option value="tests.tasks.add">' in html
+
+
+@pytest.mark.parametrize("origin", ["admin", "runtime"])
+def test_a_save_keeps_what_another_user_has_changed(admin_client, origin):
+    add(admin_client)
+    Schedule.objects.update(origin=origin)
+    address = url(Schedule.objects.get())
+    shown = shown_by(page(admin_client, address))
+    admin_client.post(address, typed(shown=shown, args="[3, 4]", enabled=""))
+    Schedule.objects.all().pause()
+    admin_client.post(address, typed(shown=shown, cap="5"))
+    stored = Schedule.objects.get()
+    assert (stored.args, stored.enabled, stored.cap) == ([3, 4], False, 5)
+    assert stored.paused_at and stored.next_tick is None
+    assert LogEntry.objects.latest("pk").get_change_message() == "Changed Cap."
+
+
+def test_two_edits_of_one_field_are_told(admin_client):
+    add(admin_client)
+    address = url(Schedule.objects.get())
+    shown = shown_by(page(admin_client, address))
+    admin_client.post(address, typed(shown=shown, cap="7", limit="9"))
+    html = admin_client.post(address, typed(shown=shown, cap="5")).content.decode()
+    assert "changed to 7 after" in errors(html) and Schedule.objects.get().cap == 7
+    admin_client.post(address, typed(shown=shown_by(html), cap="5"))
+    assert Schedule.objects.values_list("cap", "limit").get() == (5, 9)
 
 
 def test_a_schedule_can_be_disabled_and_enabled(admin_client):

@@ -1,10 +1,15 @@
 """Processes that make ticks of one schedule, and are killed without a word."""
 
+import signal
+import subprocess
+import sys
+
 from benchmarks.ticking.schedulers import Schedulers, verdict
 from django_leasequeue import every
 from django_leasequeue.models import Job, Schedule
-from tests.helpers import eventually, worker_environment
-from tests.scheduling import SECOND, a_schedule
+from tests.helpers import DEADLINE, eventually, worker_environment
+from tests.processes import ROOT
+from tests.scheduling import HALF, SECOND, STEP, a_schedule, tick
 
 
 def test_130_one_job_of_each_tick_whoever_is_killed():
@@ -23,3 +28,25 @@ def test_130_one_job_of_each_tick_whoever_is_killed():
         Schedule.objects.get(), Job.objects.values_list("tick", "created_at")
     )
     assert wrong == [] and schedulers.killed
+
+
+KILLED_IN_A_BATCH = """
+import os, signal, django
+django.setup()
+import tests.tasks
+from django_leasequeue import db
+from django_leasequeue.worker.child.scheduler import Scheduler
+db.update_each = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
+Scheduler("default")._look()
+"""
+
+
+def test_a_process_killed_between_the_jobs_of_a_batch_and_its_rows_loses_no_tick():
+    due = [a_schedule(name=name, ago=STEP + HALF) for name in "abc"]
+    command = [sys.executable, "-c", KILLED_IN_A_BATCH]
+    code = subprocess.call(
+        command, env=worker_environment(), cwd=ROOT, timeout=DEADLINE
+    )
+    assert code == -signal.SIGKILL and not Job.objects.exists()
+    for one in due:
+        assert len(eventually(lambda one=one: tick(one)).jobs) == 1

@@ -12,8 +12,8 @@ from django_leasequeue.jobs import scheduled
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import database
-from django_leasequeue.worker.child import background
-from django_leasequeue.worker.child.background import Scheduler
+from django_leasequeue.worker.child import scheduler
+from django_leasequeue.worker.child.scheduler import Scheduler
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
 from django_leasequeue.worker.threads import Level
@@ -145,7 +145,7 @@ def test_nobody_waits_for_one_that_somebody_is_at(ticker, monkeypatch):
     not connection.features.has_select_for_update, reason="has no row locks"
 )
 def test_while_somebody_is_at_one_it_asks_less_and_less_often(ticker, monkeypatch):
-    monkeypatch.setattr(background.random, "uniform", lambda low, high: high)
+    monkeypatch.setattr(scheduler.random, "uniform", lambda low, high: high)
     schedule = a_schedule(ago=STEP + HALF)
     with at_it("s"):
         pauses = [ticker.turn() for _ in range(7)]
@@ -246,7 +246,7 @@ def test_130_workers_make_one_job_of_a_tick():
 
 def test_129_it_ticks_beside_jobs_that_hold_all_slots(monkeypatch, tmp_path):
     """Case 129: the thread waits for no job; a worker makes and runs what is due."""
-    monkeypatch.setattr(background.random, "uniform", lambda low, high: low)
+    monkeypatch.setattr(scheduler.random, "uniform", lambda low, high: low)
     a_schedule(every(hours=1, args=[1, 2]), ago=STEP + HALF)
     worker = InProcess(options(threads=1), DrainProgress(None))
     with in_thread(worker.run):

@@ -10,7 +10,7 @@ from django.utils import timezone, translation
 from django_leasequeue import every
 from django_leasequeue.signals import before_schedule, job_started
 from django_leasequeue.testing import run_jobs
-from django_leasequeue.worker.child.background import Scheduler
+from django_leasequeue.worker.child.scheduler import Scheduler
 from tests.executor import Working
 from tests.job_rows import temporary_task
 from tests.scheduling import LONG, a_schedule

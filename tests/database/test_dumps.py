@@ -10,6 +10,7 @@ from django.db import connection
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Duty, GroupWait, Queue, Slots, Step, Tally
 from django_leasequeue.models.job import Expiry
+from django_leasequeue.models.schedule import Declaration
 from tests.factories import JobFactory, make_worker
 from tests.scheduling import a_schedule
 
@@ -32,6 +33,7 @@ def make_rows():
     Slots.objects.create(key="k", holders=[job.pk], used_at=now)
     Expiry.objects.create(job_id=job.pk, check_at=now)
     Duty.objects.create(name="d", held_until=now, due_at=now)
+    Declaration.objects.create(digest="d", seen_at=now, fingerprints="a b")
     Tally.objects.create(minute=now)
     Queue.objects.pause("mail", by="ann")
     make_worker()

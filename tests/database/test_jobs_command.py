@@ -617,6 +617,69 @@ def test_schedules(jobs):
     assert len(seen) == 1
 
 
+def test_schedules_fit_a_narrow_terminal(jobs, monkeypatch):
+    name = "shop.tasks.reports.send_the_weekly_report"
+    tick(
+        a_schedule(
+            cron("5 4 * * *", tz="Europe/Paris", args=[1, 2]), name=name, ago=50 * STEP
+        )
+    )
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    said, stored = jobs("schedules"), Schedule.objects.get()
+    assert max(map(len, said.lines)) <= 80
+    times = map(local_time, (stored.last_tick, stored.next_tick))
+    for whole in (name, stored.task, "5 4 * * * Europe/Paris", "1 job", *times):
+        assert whole in said.out
+
+
+def test_schedules_says_what_it_leaves_out(jobs):
+    for name in ("a1", "a2", "b"):
+        a_schedule(name=name)
+    assert "the first 1 of 2" in jobs("schedules", "--search=a", "--limit=1").out
+    assert [one["name"] for one in jobs("schedules", "list", "b", "--json").json] == [
+        "b"
+    ]
+
+
+def test_a_schedule_from_put_to_remove(jobs):
+    given = ["--task=tests.tasks.add", "--every=15m", "--args=[1,2]"]
+    said = jobs("schedules", "put", "s", *given, '--options={"dedup": {"id": "d"}}')
+    stored = Schedule.objects.get()
+    assert stored.expression == "900" and local_time(stored.next_tick) in said.out
+    assert "is paused" in jobs("schedules", "pause", "s", "--by=ann").out
+    assert "paused already" in jobs("schedules", "pause", "s").out
+    assert Schedule.objects.get().paused_by == "ann"
+    assert jobs("schedules", "resume", "s", "--json").json["changed"]
+    pk = jobs("schedules", "run", "s", "--args=[3,4]", "--json").json["job"]
+    assert Job.objects.get(pk=pk).args == [3, 4]
+    again = jobs("schedules", "run", "s")
+    assert again.code == 1 and "dedup id 'd'" in again.err
+    assert jobs("schedules", "remove", "s").code == 0 and not Schedule.objects.exists()
+
+
+@pytest.mark.parametrize(
+    "words, code, text",
+    [
+        ("pause", 2, "pause NAME"),
+        ("pause t", 1, "no schedule 't'"),
+        ("remove s", 1, "The code declares"),
+        ("remove s --search=x", 2, "takes no --search"),
+        ("run s --args=[1]", 1, "don't fit"),
+        ("put t --every=1h", 2, "needs --task"),
+        ("put t --task=gone --every=1h", 2, "No task is registered"),
+        ("put t --task=tests.tasks.add --cron=x", 2, "no cron line"),
+        ("put t --task=tests.tasks.add --every=1h --options=[]", 2, "JSON object"),
+        ("--limit=0", 2, "at least 1"),
+    ],
+)
+def test_what_schedules_refuses(jobs, words, code, text):
+    declared = a_schedule(origin="code", seen_at=DatabaseNow())
+    said = jobs("schedules", *words.split())
+    assert said.code == code and text in said.err
+    assert Schedule.objects.get() == declared
+
+
 # --- All of them
 
 

@@ -42,7 +42,7 @@ def test_the_row_tells_what_the_worker_is():
     assert worker.pid == 77
     assert (worker.queues, worker.exclude) == (["mail", "*"], ["bulk", "slow"])
     assert worker.tasks == ["tests.tasks.add"]
-    assert set(worker.versions) == {"python", "django", "django_leasequeue"}
+    assert set(worker.versions) == {"python", "django", "django_leasequeue", "protocol"}
     assert worker.started_at == worker.last_seen_at
 
 

@@ -132,7 +132,7 @@ def test_after_a_clock_that_was_far_ahead_a_resumed_schedule_goes_on():
     mine = Schedule.objects.filter(pk=schedule.pk)
     mine.pause()
     mine.resume()
-    assert tick(schedule).jobs == []
+    assert tick(schedule) is None
     after = read(schedule)
     assert after.next_tick - STEP < database_now() < after.next_tick
 
@@ -233,7 +233,7 @@ def test_what_passes_in_a_pause_is_not_missed():
     assert (paused.state, paused.paused_by, paused.next_tick) == ("paused", "ann", None)
     assert tick(schedule) is None
     assert mine.resume() == 1 and mine.resume() == 0
-    assert tick(schedule).jobs == []
+    assert tick(schedule) is None
     after = read(schedule)
     assert after.state == "active" and after.next_tick > database_now()
     assert (
@@ -459,4 +459,4 @@ def test_what_passes_in_a_pause_is_not_missed_by_one_that_has_run():
     Schedule.objects.update(last_tick=nth(schedule, 1))
     mine = Schedule.objects.filter(pk=schedule.pk)
     assert mine.pause(by="ann") == mine.resume() == 1
-    assert tick(schedule).jobs == []
+    assert tick(schedule) is None

@@ -63,9 +63,8 @@ def test_what_the_code_declares_is_stored_once(code):
     assert (stored.origin, stored.limit, stored.args) == ("code", 3, [1, 2])
     with statements() as sent:
         assert said() == {}
-    assert len(sent) == 1
-    # Until a worker has looked, it is due; then its first tick is to come.
-    assert tick(stored).jobs == []
+    assert len(sent) == 2
+    assert tick(stored) is None
     assert get("s").next_tick > get("s").created_at
 
 
@@ -83,7 +82,7 @@ def test_what_belongs_to_its_running_stays(code):
     assert (after.fired, after.last_tick) == (7, before.last_tick)
     assert (after.paused_by, after.created_at) == ("ann", before.created_at)
     assert after.since > before.since
-    assert tick(after).jobs == [] and get().next_tick is None  # still paused
+    assert tick(after) is None and get().next_tick is None  # still paused
     # What does not move the ticks does not make it forget those that were missed.
     code(s=every(minutes=20, args=[5, 6], ends=forever))
     assert said() == {"changed": ["s"]}

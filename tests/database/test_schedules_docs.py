@@ -1,9 +1,11 @@
 """The Python of docs/schedules.md does what the text beside it says."""
 
+import shlex
 import sys
 from types import ModuleType
 
 import pytest
+from django.core.management import call_command
 
 from django_leasequeue import cron, every
 from django_leasequeue.models import Job, Schedule
@@ -16,7 +18,7 @@ from tests.processes import ROOT
 from tests.scheduling import HALF, STEP, a_schedule, nth, tick
 
 TEXT = (ROOT / "docs/schedules.md").read_text()
-TASKS, HOOK, VERBS = documents.blocks("python", TEXT)
+TASKS, PUT, REMOVE, HOOK, VERBS = documents.blocks("python", TEXT)
 
 
 @pytest.fixture
@@ -38,6 +40,21 @@ def test_the_tasks(module):
     assert Schedule.objects.get(name="of 2050").next_tick.year == 2050
     tick(Schedule.objects.get(name=name))
     assert {line.state for line in lines("default")} == {"active"}
+
+
+def test_schedules_made_at_run_time(module):
+    exec(PUT, vars(module))
+    assert Schedule.objects.get(name="report:42").args == [42]
+    exec(REMOVE, vars(module))
+    assert not Schedule.objects.exists()
+
+
+def test_the_commands(module):
+    exec(PUT, vars(module))
+    [block] = documents.blocks("console", TEXT)
+    for line in block.replace("shop.tasks", module.__name__).splitlines():
+        call_command(*shlex.split(line)[3:])
+    assert (Job.objects.get().args, Schedule.objects.get().name) == ([8], "report:42")
 
 
 def test_the_receiver(module):

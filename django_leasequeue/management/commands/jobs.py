@@ -10,6 +10,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.utils import translation
 
 from django_leasequeue.management import job_reports as reports
+from django_leasequeue.management import schedule_actions
 from django_leasequeue.management.job_changes import (
     CHANGES,
     add_change_arguments,
@@ -47,7 +48,9 @@ VERBS = {
         for name, change in CHANGES.items()
     },
     "stats": Verb(reports.STATS_HELP, reports.add_stats_arguments, reports.show_stats),
-    "schedules": Verb(reports.SCHEDULES_HELP, add_common, reports.list_schedules),
+    "schedules": Verb(
+        schedule_actions.HELP, schedule_actions.add_arguments, schedule_actions.run
+    ),
     "workers": Verb(reports.WORKERS_HELP, add_common, reports.list_workers),
 }
 

@@ -3,7 +3,6 @@
 QueueCommand is what it has in common with `resumequeue`.
 """
 
-import getpass
 import shlex
 from argparse import ArgumentParser
 from typing import Any
@@ -16,6 +15,7 @@ from django_leasequeue.management.terminal import (
     add_database,
     database_errors_told,
     database_of,
+    system_user,
 )
 from django_leasequeue.models import Job, Queue
 
@@ -37,7 +37,7 @@ class QueueCommand(BaseCommand):
         """Do it and say what came of it. Raise CommandError for what can't be a name."""
         queues = Queue.objects.using(database_of(arguments))
         name = arguments["name"]
-        by = _user() if arguments["by"] is None else arguments["by"]
+        by = system_user() if arguments["by"] is None else arguments["by"]
         try:
             with database_errors_told(queues):
                 said = self.act(queues, name, by, arguments)
@@ -79,10 +79,3 @@ class Command(QueueCommand):
         by = f" by {row.paused_by}" if row.paused_by else ""
         why = f": {row.reason}" if row.reason else "."
         return f"Queue {name!r} is paused already, since {since}{by}{why}"
-
-
-def _user() -> str:
-    try:
-        return getpass.getuser()
-    except (ImportError, KeyError, OSError):
-        return ""  # a process in a container may have no name

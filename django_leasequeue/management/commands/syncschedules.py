@@ -39,7 +39,8 @@ class Command(BaseCommand):
         self.stdout.write("\n".join(said) or "Nothing to change.")
         for name in sorted(done.clashing):
             self.stderr.write(
-                f"The admin has a schedule {name}, so that of the code is not in force."
+                f"A schedule {name} was made in the admin or by put(), so that of the code is "
+                "not in force."
             )
         for name in sorted(done.busy):
             self.stderr.write(

@@ -1,32 +1,23 @@
 """What a child process does beside running jobs.
 
-In the loop's thread it lets jobs start that waited for a group (GroupChecker). Threads of their
-own remove old jobs and count finished ones (Pruner, MinuteCounter), and make the jobs of
-schedules (Scheduler): only where jobs are run are the tasks known. Nothing that happens in
-these threads is a reason for the worker to stop.
+In the loop's thread it lets jobs start that waited for a group (GroupChecker). A thread of its
+own removes old jobs and counts finished ones (Pruner, MinuteCounter). Nothing that happens in that
+thread is a reason for the worker to stop.
 """
 
 import random
-from contextvars import copy_context
-from datetime import timedelta
 from typing import Any
 
-from django.db import Error, connections
+from django.db import connections
 from django.db.models import QuerySet
 
 from django_leasequeue import clock
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.exceptions import UnknownTask
-from django_leasequeue.jobs import scheduled
 from django_leasequeue.jobs.groups import GroupState
-from django_leasequeue.models import Duty, Job, Schedule, Tally
+from django_leasequeue.models import Duty, Job, Tally
 from django_leasequeue.monitoring import trends
-from django_leasequeue.schedules import DECLARE_EVERY, GONE_AFTER, Declared, declare
-from django_leasequeue.tasks import errors
-from django_leasequeue.tasks.errors import message_of
 from django_leasequeue.worker.database import DatabaseRetry, TimeLimit
 from django_leasequeue.worker.log import logger, plural
-from django_leasequeue.worker.run.connection_threads import keep_clients
 from django_leasequeue.worker.threads import BackgroundThread
 
 
@@ -233,169 +224,3 @@ class MinuteCounter:
                     trends.tally(self._jobs, self._tallies)
                 finally:
                     self._turn.give_back(_EVERY)
-
-
-# --- Schedules
-
-# Seconds between two looks: while there are schedules, and while there are none.
-_LOOK_EVERY, _LOOK_FOR_ANY_EVERY = 5.0, 30.0
-# Seconds until a schedule is looked at again whose row another worker has locked, which grow
-# up to the second number, or that has a problem.
-_BUSY, _LONG_BUSY, _BROKEN = 0.05, 1.0, 30.0
-# Schedules that are looked at in one go.
-_MOST = 100
-# If a tick has no job by then, there is no worker that knows its task.
-_UNKNOWN_AFTER = timedelta(minutes=1)
-
-
-class Scheduler(BackgroundThread):
-    """Makes the jobs of schedules in a thread of its own, from `start()` to `close()`.
-
-    Every worker has one and there is no leader: the first that comes to a tick makes its job, see
-    jobs.scheduled. The thread sleeps until the next tick, but no longer than a change by others
-    may stay unseen. No job holds up a tick.
-    """
-
-    def __init__(self, database: str) -> None:
-        super().__init__("leasequeue-ticker")
-        self._database = database
-        self._outage = DatabaseRetry("look at schedules", database)
-        self._bounded = TimeLimit(database)
-        self._began = clock.now()
-        self._declare_at = 0.0
-        # Schedules with a problem, and when to look at each again, by `clock.now()`.
-        self._set_aside: dict[int, float] = {}
-        # Those that another worker has locked, and how long each was left alone.
-        self._busy: dict[int, float] = {}
-        # The names of schedules whose problems have been logged.
-        self._logged: set[str] = set()
-        self._rows: QuerySet[Schedule] = QuerySet(Schedule, using=database)
-        self._jobs: QuerySet[Job] = QuerySet(Job, using=database)
-
-    def work(self) -> None:
-        keep_clients()
-        try:
-            pause = random.uniform(0, 0.5)  # workers that start together
-            while not self._stop.wait(pause):
-                with self._outage:
-                    pause = self.turn()
-                pause = self._outage.pause or pause
-        finally:
-            connections.close_all()
-
-    def turn(self) -> float:
-        """Do what is due; return the seconds until there is more. Raises what stops it."""
-        now = clock.now()
-        if now >= self._declare_at:
-            lasting = now - self._began > GONE_AFTER.total_seconds()
-            with self._bounded:
-                done = declare(self._database, lasting=lasting)
-            self._declare_at = now + (_LONG_BUSY if done.busy else DECLARE_EVERY)
-            self._log_declared(done)
-        self._set_aside = {
-            pk: until for pk, until in self._set_aside.items() if until > now
-        }
-        pause = self._look()
-        if pause is None:
-            connections[self._database].close()  # it would be idle for long
-            return random.uniform(0.8, 1) * _LOOK_FOR_ANY_EVERY
-        return pause
-
-    def _look(self) -> float | None:
-        """Make the jobs that are due; return the seconds to sleep, None if nothing ticks."""
-        coming = self._rows.filter(next_tick__isnull=False).order_by("next_tick")
-        if self._set_aside:
-            coming = coming.exclude(pk__in=list(self._set_aside))
-        names = ("pk", "name", "task", "next_tick", "read_at")
-        with self._bounded:
-            found = list(scheduled.read(coming).values_list(*names)[:_MOST])
-        was_busy, self._busy = self._busy, {}
-        pauses = [until - clock.now() for until in self._set_aside.values()]
-        for pk, name, task, at, read_at in found:
-            if self._stop.is_set():
-                break
-            wait = (at - read_at).total_seconds()
-            if wait <= 0:
-                wait = self._fire(pk, name, task, -wait)
-                if wait is None:
-                    wait = min(2 * was_busy.get(pk, _BUSY / 2), _LONG_BUSY)
-                    self._busy[pk] = wait
-                    wait = random.uniform(wait / 2, wait)
-            pauses.append(wait)
-        if not pauses:
-            return None
-        return max(0.001, min(*pauses, _LOOK_EVERY))
-
-    def _fire(self, pk: int, name: str, task: str, late: float) -> float | None:
-        """Make the jobs of a schedule; return the seconds until it is looked at again.
-
-        None if another worker has it locked.
-        """
-        try:
-            with self._bounded:
-                # In a copy of the context: receivers may set a language, and the like.
-                fired = copy_context().run(
-                    scheduled.make_due_jobs, self._rows, self._jobs, pk
-                )
-        except UnknownTask:
-            # A worker with newer code may know it.
-            if late > _UNKNOWN_AFTER.total_seconds():
-                self._note(
-                    pk, name, f"No worker that looked at it knows the task {task}."
-                )
-        except BaseException as error:  # a receiver may raise even SystemExit
-            if isinstance(error, Error) and self._bounded.is_away(error):
-                raise
-            text = errors.clean_text(message_of(error), 900)
-            self._note(pk, name, f"{type(error).__name__}: {text}")
-        else:
-            if fired is None:
-                return None
-            self._logged.discard(name)
-            self._log(fired)
-            return 0.0
-        self._set_aside[pk] = clock.now() + _BROKEN
-        return _BROKEN
-
-    def _note(self, pk: int, name: str, problem: str) -> None:
-        """Store a schedule's problem in its row, and log it once."""
-        with self._bounded:
-            scheduled.note_problem(self._rows, pk, problem)
-        if name not in self._logged:
-            self._logged.add(name)
-            logger.warning(
-                "Schedule %s makes no jobs: %s",
-                name,
-                problem,
-                extra={"schedule": name, "problem": problem},
-            )
-
-    def _log(self, fired: scheduled.TickResult) -> None:
-        for job in fired.jobs:
-            logger.info(
-                "Schedule %s made job %s.",
-                fired.schedule.name,
-                job.pk,
-                extra={"schedule": fired.schedule.name, "job_id": job.pk},
-            )
-        if fired.skipped_why:
-            logger.info(
-                "Schedule %s skipped a tick: %s",
-                fired.schedule.name,
-                fired.skipped_why,
-                extra={"schedule": fired.schedule.name},
-            )
-
-    def _log_declared(self, done: Declared) -> None:
-        for name in done.clashing:
-            if name not in self._logged:
-                self._logged.add(name)
-                logger.warning(
-                    "The code declares a schedule %s, and the admin has one of that name: "
-                    "the admin's is in force.",
-                    name,
-                    extra={"schedule": name},
-                )
-        for word, names in done._asdict().items():
-            if names and word not in ("clashing", "busy"):
-                logger.info("Schedules %s: %s.", word, ", ".join(sorted(names)))

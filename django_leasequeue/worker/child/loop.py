@@ -10,11 +10,12 @@ from math import inf
 
 from django_leasequeue import clock
 from django_leasequeue.jobs.claim import Claim
-from django_leasequeue.worker.child.background import GroupChecker, Pruner, Scheduler
+from django_leasequeue.worker.child.background import GroupChecker, Pruner
 from django_leasequeue.worker.child.claimer import Claimer, Claims
 from django_leasequeue.worker.child.executor import Executor
 from django_leasequeue.worker.child.idle import idle_sleep
 from django_leasequeue.worker.child.runs import HeldRuns
+from django_leasequeue.worker.child.scheduler import Scheduler
 from django_leasequeue.worker.database import DatabaseReach, lift_time_limit
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.messages import SupervisorLink

@@ -376,6 +376,8 @@ class Heartbeat:
                 "python": platform.python_version(),
                 "django": django.get_version(),
                 "django_leasequeue": _own_version(),
+                # Tells other workers that this one reads the Declaration table.
+                "protocol": 1,
             },
         }
 

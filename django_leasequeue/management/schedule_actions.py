@@ -1,0 +1,257 @@
+"""`manage.py jobs schedules`: list schedules, or put, pause, resume, run or remove them."""
+
+from argparse import ArgumentParser
+from typing import Any
+
+from django.core.management.base import CommandError
+
+from django_leasequeue.clock import local_time
+from django_leasequeue.concurrency import Concurrency
+from django_leasequeue.dedup import Dedup
+from django_leasequeue.exceptions import (
+    DedupConflict,
+    DispatchConflict,
+    UndiscoverableTask,
+    UnknownTask,
+)
+from django_leasequeue.management.job_choice import Console, add_common
+from django_leasequeue.management.terminal import (
+    a_json,
+    a_span,
+    an_instant,
+    system_user,
+    told,
+)
+from django_leasequeue.models import Schedule
+from django_leasequeue.models.schedule import ScheduleQuerySet
+from django_leasequeue.tasks.cron import CRON
+from django_leasequeue.tasks.recurrence import cron, every
+from django_leasequeue.worker.log import plural
+
+HELP = "List schedules with their ticks and problems, or put, pause, resume, run or remove one."
+# Schedules in a list for people, unless --limit says otherwise.
+_LISTED = 1000
+# The options that each action takes.
+_OPTIONS = {
+    "list": ("search", "limit"),
+    "put": (
+        "task",
+        "cron",
+        "every",
+        "tz",
+        "starts",
+        "ends",
+        "args",
+        "kwargs",
+        "options",
+    ),
+    "pause": ("by",),
+    "resume": (),
+    "run": ("args", "kwargs", "by"),
+    "remove": (),
+}
+# What the verbs of Schedule.objects raise for a request that can't be met.
+_REFUSALS = (
+    TypeError,
+    ValueError,
+    UnknownTask,
+    UndiscoverableTask,
+    DedupConflict,
+    DispatchConflict,
+)
+_TEXTS = ("name", "task", "kind", "expression", "tz", "origin", "state", "problem")
+_FACTS = ("last_tick", "next_tick", "fired", "last_job", "paused_at", "paused_by")
+
+
+def add_arguments(parser: ArgumentParser) -> None:
+    """Add the verb's options."""
+    add = parser.add_argument
+    add("action", nargs="?", choices=list(_OPTIONS), default="list")
+    add("name", nargs="?", help="The schedule's name.")
+    add("--search", metavar="TEXT", help="list: only names that contain this.")
+    add("--limit", type=int, help=f"list: so many. Default: {_LISTED}; as JSON, all.")
+    add("--task", help="put: the name of the task.")
+    add("--cron", metavar="LINE", help="put: a cron line, such as '0 7 * * MON'.")
+    add("--every", type=a_span, metavar="SPAN", help="put: an interval, such as 15m.")
+    add("--tz", help="put: the cron line's time zone. Default: the project's.")
+    add("--starts", type=an_instant, metavar="TIME", help="put: no tick before this.")
+    add("--ends", type=an_instant, metavar="TIME", help="put: no tick from this on.")
+    # Django keeps the name "args" for itself.
+    add(
+        "--args",
+        dest="task_args",
+        type=a_json,
+        metavar="JSON",
+        help="put, run: a list.",
+    )
+    add("--kwargs", type=a_json, metavar="JSON", help="put, run: an object.")
+    add("--options", type=a_json, metavar="JSON", help='put: as in {"queue": "mail"}.')
+    add("--by", help="pause, run: who does it. Default: the system's user.")
+    add_common(parser)
+
+
+def run(console: Console) -> str | None:
+    """Do the action; return a sentence if it could not be done."""
+    action, name = console.arguments["action"], console.arguments["name"]
+    given = _given_options(console)
+    rows = Schedule.objects.using(console.database)
+    if name is None and action != "list":
+        raise CommandError(f"Say which: jobs schedules {action} NAME.", returncode=2)
+    try:
+        if action == "put":
+            _put(console, rows, name, given)
+            return None
+        if name is not None:
+            rows = rows.filter(name=name)
+            if not rows.exists():
+                return f"There is no schedule {name!r}."
+        if action == "list":
+            _list(console, rows, **given)
+        elif action == "run":
+            return _run_now(console, rows, given)
+        else:
+            _change(console, rows, action, given)
+    except _REFUSALS as error:
+        is_misuse = action in ("put", "list")
+        raise CommandError(told(error), returncode=2 if is_misuse else 1) from error
+    return None
+
+
+def _given_options(console: Console) -> dict[str, Any]:
+    """Return the options that were typed; refuse those of another action."""
+    typed = console.arguments | {"args": console.arguments["task_args"]}
+    action = typed["action"]
+    given = {
+        name: typed[name]
+        for names in _OPTIONS.values()
+        for name in names
+        if typed[name] is not None
+    }
+    for name in given:
+        if name not in _OPTIONS[action]:
+            raise CommandError(f"'{action}' takes no --{name}.", returncode=2)
+    if "by" in _OPTIONS[action]:
+        given.setdefault("by", system_user())
+    return given
+
+
+def _put(
+    console: Console, rows: ScheduleQuerySet, name: str, given: dict[str, Any]
+) -> None:
+    if "task" not in given or ("cron" in given) == ("every" in given):
+        raise ValueError("'put' needs --task, and either --cron or --every.")
+    task, options = given.pop("task"), given.pop("options", {})
+    if not isinstance(options, dict):
+        raise TypeError('--options must be a JSON object, as in {"queue": "mail"}.')
+    for option, kind in (("dedup", Dedup), ("concurrency", Concurrency)):
+        if isinstance(options.get(option), dict):
+            options[option] = kind(**options[option])
+    if "cron" in given:
+        when = cron(given.pop("cron"), **given)
+    else:
+        when = every(seconds=given.pop("every"), **given)
+    schedule = rows.put(name, task, when, **options)
+    coming = _time(schedule.next_tick) or f"none, it is {schedule.state}"
+    _tell(
+        console,
+        f"Schedule {name!r} is stored. Next tick: {coming}.",
+        _as_dict(schedule),
+    )
+
+
+def _change(
+    console: Console, rows: ScheduleQuerySet, action: str, given: dict[str, Any]
+) -> None:
+    name = console.arguments["name"]
+    done, needless = {
+        "pause": ("is paused", "was paused already"),
+        "resume": ("is resumed", "was not paused"),
+        "remove": ("is removed", "was removed already"),
+    }[action]
+    changed = bool(getattr(rows, action)(**given))
+    sentence = f"Schedule {name!r} {done if changed else needless}."
+    _tell(console, sentence, {"name": name, "changed": changed})
+
+
+def _run_now(
+    console: Console, rows: ScheduleQuerySet, given: dict[str, Any]
+) -> str | None:
+    dispatches = rows.run_now(**given)
+    if not dispatches:
+        return "The schedule was removed meanwhile."
+    [(job, outcome)] = dispatches
+    _tell(
+        console,
+        f"Job {job.pk}: {outcome.value}.",
+        {"job": job.pk, "outcome": outcome.value},
+    )
+    if outcome == "skipped":
+        return (
+            f"No job was made: job {job.pk} still holds the dedup id {job.dedup_id!r}."
+        )
+    return None
+
+
+def _tell(console: Console, sentence: str, facts: dict[str, Any]) -> None:
+    if console.wants_json:
+        console.json(facts)
+    elif not console.is_quiet:
+        console.screen.text(sentence)
+
+
+def _list(
+    console: Console, rows: ScheduleQuerySet, search: str = "", limit: int | None = None
+) -> None:
+    if limit is not None and limit < 1:
+        raise ValueError("--limit must be at least 1.")
+    rows = rows.order_by("name").defer("args", "kwargs", "options", "former")
+    if search:
+        rows = rows.filter(name__contains=search)
+    if console.wants_json:
+        console.json([_as_dict(one) for one in rows[:limit]])
+        return
+    screen, limit = console.screen, limit or _LISTED
+    found = list(rows[:limit])
+    if not found:
+        screen.text(
+            "No schedule matches."
+            if search
+            else "There is no schedule. Workers store those that tasks declare as they start, "
+            "and 'manage.py syncschedules' does at once."
+        )
+        return
+    titles = ("schedule", "state", "when", "task", "last tick", "next tick", "jobs")
+    cells = [_schedule_cells(one) for one in found]
+    if screen.fits(titles, cells):
+        screen.table(titles, cells, ())
+    else:
+        for name, state, when, task, last, coming, fired in cells:
+            screen.text(name)
+            screen.text(f"  {state}, {when}, {plural(fired, 'job')}")
+            if task != name:
+                screen.text(f"  task {task}")
+            screen.text(f"  last tick {last or '-'}, next tick {coming or '-'}")
+    for one in found:
+        if one.problem:
+            screen.text(f"{one.name}: {one.problem}")
+    if len(found) == limit and (count := rows.count()) > limit:
+        screen.text(
+            f"These are the first {limit:,} of {count:,}: see --search, --limit."
+        )
+
+
+def _as_dict(one: Schedule) -> dict[str, Any]:
+    return {name: getattr(one, name) for name in (*_TEXTS, *_FACTS)}
+
+
+def _schedule_cells(one: Schedule) -> tuple[Any, ...]:
+    when = one.expression_text
+    if one.kind == CRON:
+        when += f" {one.tz}"
+    # The tick that a broken one fails at is past.
+    ticks = (_time(one.last_tick), _time(None if one.problem else one.next_tick))
+    return one.name, one.state, when, one.task, *ticks, one.fired
+
+
+def _time(instant: Any) -> str | None:
+    return None if instant is None else local_time(instant)
