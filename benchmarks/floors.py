@@ -1,7 +1,8 @@
 """The floors that a queue is measured against: no lease, no retry, no promise.
 
 `python -m benchmarks.floors driver` (or `orm`) is one worker that claims 50 jobs, runs them
-and finishes them, in a loop, until it is stopped: by bare SQL, or by querysets.
+and finishes them, in a loop, until it is stopped: by bare SQL, or by querysets. With `real`
+as a second word, each job updates a row.
 """
 
 import json
@@ -87,16 +88,18 @@ def orm() -> tuple[Claim, Finish]:
     return claim, finish
 
 
-def work(kind: str) -> None:
+def work(kind: str, job: str = "noop") -> None:
     """Run jobs until stopped."""
     django.setup()
     from benchmarks.record import touch
+    from benchmarks.tasks import real
 
+    run = real if job == "real" else touch
     claim, finish = {"driver": driver, "orm": orm}[kind]()
     while True:
         jobs = claim()
         for _, args in jobs:
-            touch(args["number"])
+            run(args["number"])
         if jobs:
             finish([pk for pk, _ in jobs])
         else:
@@ -112,4 +115,4 @@ def _parsed(args) -> dict:
 
 
 if __name__ == "__main__":
-    work(sys.argv[1])
+    work(*sys.argv[1:])

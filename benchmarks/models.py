@@ -1,4 +1,4 @@
-"""The table of the two floors, the least that a queue needs, and what chaos leaves behind."""
+"""Tables of the benchmarks: the floors' jobs, rows that real jobs change, effects of chaos."""
 
 from django.db import models
 
@@ -23,6 +23,13 @@ class FloorJob(models.Model):
                 name="benchmarks_floor",
             )
         ]
+
+
+class Row(models.Model):
+    """What a real job changes: the row whose id is the job's number."""
+
+    id = models.IntegerField(primary_key=True)
+    changes = models.IntegerField(default=0)
 
 
 class ChaosEffect(models.Model):

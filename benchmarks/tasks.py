@@ -6,8 +6,9 @@ import os
 import time
 
 from django.db import Error, connections
+from django.db.models import F
 
-from benchmarks.models import ChaosEffect
+from benchmarks.models import ChaosEffect, Row
 from benchmarks.record import touch
 from django_leasequeue import Snooze, clock, task
 
@@ -18,6 +19,13 @@ STEPS = 3
 @task(name="noop")
 def noop(number: int) -> None:
     """A plain function."""
+    touch(number)
+
+
+@task(name="real")
+def real(number: int) -> None:
+    """A function that updates a row."""
+    Row.objects.filter(pk=number).update(changes=F("changes") + 1)
     touch(number)
 
 

@@ -28,7 +28,7 @@ def actions() -> tuple[dict[str, One], dict[str, Many]]:
 
     from benchmarks.floors import TABLE
     from benchmarks.models import FloorJob
-    from benchmarks.tasks import anoop, atomic_noop, noop
+    from benchmarks.tasks import anoop, atomic_noop, noop, real
     from django_leasequeue.models import Job
 
     insert = f"INSERT INTO {TABLE} (status, priority, args, created_at) VALUES "
@@ -73,6 +73,7 @@ def actions() -> tuple[dict[str, One], dict[str, Many]]:
         "orm_many": with_orm,
         "orm_job_many": same_rows,
         "dispatch_many": specs(noop),
+        "dispatch_many_real": specs(real),
         "dispatch_many_async": specs(anoop),
         "dispatch_many_atomic": specs(atomic_noop),
     }

@@ -12,6 +12,7 @@ from typing import Any
 
 from benchmarks import floors
 from benchmarks.database import ROOT, environment
+from benchmarks.models import Row
 from benchmarks.speed import backlog, pruning, state
 from benchmarks.speed.workers import workers
 
@@ -43,7 +44,18 @@ class Bench:
 
     def measures(self) -> dict[str, Callable[[], Measured]]:
         """Return the measures by their names, in the order of the table."""
-        found: dict[str, Callable[[], Measured]] = {}
+        found: dict[str, Callable[[], Measured]] = {
+            "real jobs, bare ORM": partial(
+                self.real,
+                ["benchmarks.floors", "orm", "real"],
+                "orm_many",
+                floors.TABLE,
+            ),
+            "real jobs": partial(self.real, RUNJOBS, "dispatch_many_real", state.JOBS),
+            "real jobs, persistent connections": partial(
+                self.real, RUNJOBS, "dispatch_many_real", state.JOBS, age=None
+            ),
+        }
         for kind in ("one", "many"):
             for who in (*FLOORS, "dispatch"):
                 name = (
@@ -73,6 +85,18 @@ class Bench:
             found[f"first jobs, {name}"] = partial(self.first, rows)
         found["prune"] = self.prune
         return found
+
+    def real(
+        self, module: list[str], fill: str, table: str, age: int | None = 0
+    ) -> Measured:
+        """Jobs that update a row each. `age`: Django's CONN_MAX_AGE."""
+        Row.objects.all().delete()
+        Row.objects.bulk_create(Row(pk=number) for number in range(self._count))
+        bench = Bench({**self._entry, "CONN_MAX_AGE": age}, self._count, self._size)
+        measured = bench.drain(module, fill, table, scale=1)
+        if Row.objects.exclude(changes=1).exists():
+            raise AssertionError("A row was not changed exactly once.")
+        return measured
 
     def put(self, measure: str) -> Measured:
         """Jobs that one process puts into the table."""

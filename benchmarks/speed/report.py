@@ -70,6 +70,8 @@ def _short(value: float) -> str:
 def _floor(name: str) -> str:
     if name.startswith("first"):
         return f"first jobs, {FEW}"
+    if name.startswith("real"):
+        return "real jobs, bare ORM"
     if name.startswith("drain"):
         return "drain, bare ORM"
     many = name.startswith(("dispatch many", "insert many"))

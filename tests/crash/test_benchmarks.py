@@ -31,7 +31,7 @@ def test_the_speed_benchmark(tmp_path):
     # Enough that a second process gets some.
     options = ["--n", "20", "--backlog", "3000", "--turns", "1", "--json", figures]
     # Most backlogs differ only in a column's value, most measures not by the database.
-    only = "bare driver|dispatch many|drain, 2|prune"
+    only = "real|bare driver|dispatch many|drain, 2|prune"
     if settings.DATABASE == "postgres":
         only = "insert|dispatch one|drain|pick-up|paused"
     elif settings.DATABASE != "sqlite":
