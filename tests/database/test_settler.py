@@ -2,6 +2,7 @@
 
 import logging
 from datetime import timedelta
+from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
@@ -44,7 +45,8 @@ class Settling:
 
     def __init__(self):
         self.words = {}
-        self.settler = Settler("default", self.settled)
+        self.has_backlog = False
+        self.settler = Settler("default", self.settled, lambda: self.has_backlog)
 
     def settled(self, done):
         self.words |= {run.job.id: word for run, word in done}
@@ -341,3 +343,26 @@ def test_close_waits_no_longer_than_it_may(run, refuse):
 
 def _is_sqlite():
     return not connection.features.has_select_for_update
+
+
+@pytest.mark.parametrize(("has_backlog", "groups"), [(True, [1, 2]), (False, [1])])
+def test_outcomes_are_gathered_only_while_claimed_jobs_wait(
+    settling, refuse, monkeypatch, has_backlog, groups
+):
+    first, *others = runs(3)
+    written = refuse(None, lambda pairs: False)
+
+    def end_others_during_pause(seconds):
+        while others:
+            settling.put(others.pop(), Succeeded())
+
+    monkeypatch.setattr(
+        "django_leasequeue.worker.child.settler.time",
+        SimpleNamespace(sleep=end_others_during_pause),
+    )
+    settling.has_backlog = has_backlog
+    settling.put(first, Succeeded())
+    eventually(lambda: len(settling.words) >= sum(groups))
+    settling.settler.close(60)
+    assert written == groups
+    assert len(others) == 3 - sum(groups)

@@ -74,7 +74,7 @@ class Executor:
             options.threads, options.database, self._callbacks_over
         )
         self._steps = StepStore(options.database)
-        self._settler = Settler(options.database, self._settled)
+        self._settler = Settler(options.database, self._settled, lambda: self.free < 0)
         self._deadlines = Deadlines()
         self._threads = ThreadPool(options.threads, self._run, self._freed)
         self._coroutines = CoroutinePool(options.async_tasks, self._arun, self._freed)

@@ -1,11 +1,15 @@
 """Stores the outcomes of runs, in a thread of its own.
 
-Whatever has ended while the last write was in flight goes into the next one; when idle, an
-outcome is written at once. An outcome leaves the settler in one of two ways: it is written,
-in its plainest form if the database refuses the details, or the row says that the lease was
-lost. Until then it is tried again: a run that has ended is not thrown away.
+Whatever has ended while the last write was in flight goes into the next one. While claimed jobs
+wait for a thread, more outcomes are about to come, and the settler gathers them for a moment;
+otherwise it writes at once.
+
+An outcome leaves the settler in one of two ways: it is written, in its plainest form if the
+database refuses the details, or the row says that the lease was lost. Until then it is tried
+again: a run that has ended is not thrown away.
 """
 
+import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from queue import Empty, SimpleQueue
@@ -25,6 +29,9 @@ from django_leasequeue.worker.threads import essential_thread
 # SQLite allows 32,766 parameters a statement, and a group holds its row locks for as long
 # as it takes to write.
 _LARGEST_GROUP = 500
+# Least seconds from one write to the next while claimed jobs wait. A write costs as much as a quick
+# job, however few outcomes it has.
+_GATHER = 0.01
 # Seconds until an outcome is tried again whose row is locked, doubled up to the second one.
 _FIRST_BUSY_PAUSE, _LONGEST_BUSY_PAUSE = 0.02, 1.0
 # Failures right before the server answers again, after which an outcome itself is suspected
@@ -55,13 +62,17 @@ class Settler:
     """Stores outcomes in groups.
 
     `settled` is called with the runs whose outcomes are stored or refused, each with the
-    word that it is counted under: see `log.WORDS`.
+    word that it is counted under: see `log.WORDS`. `has_backlog()`: whether claimed jobs wait.
     """
 
     def __init__(
-        self, database: str, settled: Callable[[list[tuple[Run, str]]], None]
+        self,
+        database: str,
+        settled: Callable[[list[tuple[Run, str]]], None],
+        has_backlog: Callable[[], bool],
     ) -> None:
         self._database, self._settled = database, settled
+        self._has_backlog = has_backlog
         self._bounded = TimeLimit(database)
         self._outage = DatabaseRetry("store the outcomes of jobs", database)
         self._inbox: SimpleQueue[Entry | None] = SimpleQueue()
@@ -87,7 +98,10 @@ class Settler:
                 closing = self._collect(closing) or closing
                 ready = self._take_ready()
                 if ready:
+                    next_write = clock.now() + _GATHER
                     self._write(ready)
+                    if len(ready) < _LARGEST_GROUP and self._has_backlog():
+                        time.sleep(max(next_write - clock.now(), 0))
                 elif closing and not self._waiting:
                     return
         finally:
