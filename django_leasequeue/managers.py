@@ -236,8 +236,8 @@ class JobQuerySet(VerbQuerySet["Job"]):
             done = jobs.dispatch.dispatch_many(rows, prepared)
             if any(one.after_group is not None for one in prepared):
                 groups.start_on_commit(rows)
-        dispatches = [Dispatch(*pair) for pair in done]
-        dispatched([one.job for one in dispatches if one.added], rows.db)
+        dispatches = list(map(Dispatch._make, done))
+        dispatched((one.job for one in dispatches if one.added), rows.db)
         return dispatches
 
     @alters_data

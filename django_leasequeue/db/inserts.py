@@ -132,7 +132,9 @@ class _Column:
         unclear = isinstance(first, list | dict) and first
         self.same = not unclear and values.count(first) == len(values)
         some = values[:1] if self.same else values
-        self.computed = any(hasattr(value, "resolve_expression") for value in some)
+        self.computed = any(
+            hasattr(kind, "resolve_expression") for kind in set(map(type, some))
+        )
 
     def shared(self, connection: Any) -> _Sql:
         """Return the one value of all rows."""
@@ -278,7 +280,7 @@ def parameter(
     connection: Any, field: Any, value: Any, is_text: bool = False
 ) -> tuple[str, list[Any]]:
     """Return the SQL of a value and its parameters."""
-    if is_text:
+    if is_text or isinstance(field, _AS_IT_IS.get(type(value), ())):
         return "%s", [value]
     if hasattr(value, "resolve_expression"):
         return getattr(value, f"as_{connection.vendor}")(None, connection)
@@ -416,9 +418,7 @@ def _defaults(
     fields = model._meta.concrete_fields
     defaults = {field.attname: field.get_default() for field in fields}
     fresh = {
-        field.attname: field.get_default
-        for field in fields
-        if isinstance(defaults[field.attname], list | dict)
+        field.attname: field.default for field in fields if callable(field.default)
     }
     return defaults, fresh
 

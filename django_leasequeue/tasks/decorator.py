@@ -129,15 +129,21 @@ class Task(Generic[P, R]):
 
     def dispatch(self, *args: P.args, **kwargs: P.kwargs) -> "Dispatch":
         """Store a job with these arguments; see `Job.objects.dispatch`."""
-        return BoundTask[P](self).dispatch(*args, **kwargs)
+        return _jobs().dispatch(self, args, kwargs)
 
     async def adispatch(self, *args: P.args, **kwargs: P.kwargs) -> "Dispatch":
         """See dispatch()."""
-        return await BoundTask[P](self).adispatch(*args, **kwargs)
+        return await _jobs().adispatch(self, args, kwargs)
 
     def spec(self, *args: P.args, **kwargs: P.kwargs) -> JobSpec:
         """Return a JobSpec with these arguments, for `dispatch_many`."""
         return JobSpec(self, args, kwargs)
+
+
+def _jobs(database: str | None = None) -> "JobQuerySet":
+    # The model by name, since a task may be defined before models can be imported.
+    jobs: JobQuerySet = apps.get_model("leasequeue", "Job").objects
+    return jobs.using(database) if database else jobs
 
 
 def _registered(kind: type[Task[..., Any]], module: str, name: str) -> Task[..., Any]:
@@ -177,17 +183,13 @@ class BoundTask(Generic[P]):
 
     def dispatch(self, *args: P.args, **kwargs: P.kwargs) -> "Dispatch":
         """Store a job with these arguments; see `Job.objects.dispatch`."""
-        return self._jobs.dispatch(self._task, args, kwargs, **self._options)
+        return _jobs(self._database).dispatch(self._task, args, kwargs, **self._options)
 
     async def adispatch(self, *args: P.args, **kwargs: P.kwargs) -> "Dispatch":
         """See dispatch()."""
-        return await self._jobs.adispatch(self._task, args, kwargs, **self._options)
-
-    @property
-    def _jobs(self) -> "JobQuerySet":
-        # The model by name, since a task may be defined before models can be imported.
-        jobs: JobQuerySet = apps.get_model("leasequeue", "Job").objects
-        return jobs.using(self._database) if self._database else jobs
+        return await _jobs(self._database).adispatch(
+            self._task, args, kwargs, **self._options
+        )
 
     def spec(self, *args: P.args, **kwargs: P.kwargs) -> JobSpec:
         """Return a JobSpec with these arguments and options, for `dispatch_many`."""
