@@ -6,7 +6,7 @@ import uuid
 import pytest
 from django.conf import settings
 from django.db import DataError, IntegrityError, connections, transaction
-from django.db.models import F
+from django.db.models import F, PositiveIntegerField
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs.queues import QueueSelection
@@ -203,6 +203,17 @@ def test_columns_that_are_never_null(column):
     job = JobFactory()
     with pytest.raises(IntegrityError), transaction.atomic():
         Job.objects.filter(pk=job.pk).update(**{column: None})
+
+
+@pytest.mark.parametrize(
+    "column",
+    [f.name for f in Job._meta.concrete_fields if isinstance(f, PositiveIntegerField)],
+)
+def test_counts_are_never_negative(column):
+    mine = Job.objects.filter(pk=JobFactory().pk)
+    with pytest.raises((IntegrityError, DataError)), transaction.atomic():
+        mine.update(**{column: -1})
+    assert mine.update(**{column: 0}) == 1
 
 
 def test_one_job_an_id():
