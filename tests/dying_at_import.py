@@ -4,5 +4,5 @@ import os
 import sys
 from pathlib import Path
 
-if Path(sys.modules["__main__"].__file__).name == "bootstrap.py":
+if Path(sys.modules["__main__"].__file__).match("child/__main__.py"):
     os._exit(3)

@@ -176,7 +176,7 @@ class LeaseQueueBackend(BaseTaskBackend):
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
         """Return what is wrong with this backend's entry in TASKS."""
-        return list(of_backend(self))
+        return list(of_backend(self.alias, self.params))
 
     def _jobs(self) -> "JobQuerySet":
         """Return the jobs where they are written: a replica may be late."""

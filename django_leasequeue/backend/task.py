@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, fields, replace
 from difflib import get_close_matches
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from django.apps import apps
 from django.core.checks import CheckMessage, Error
@@ -19,9 +19,6 @@ from django_leasequeue.imports import Place
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import when_expired
 from django_leasequeue.tasks.options import TaskAdapter, TaskOptions
-
-if TYPE_CHECKING:
-    from django_leasequeue.backend.lease_queue import LeaseQueueBackend
 
 # Options of a single job, which using() may change.
 OF_JOBS = ("max_attempts", "dedup", "group", "after_group", "meta")
@@ -185,9 +182,9 @@ def made_of(options: TaskOptions, **values: Any) -> "Task[..., Any]":
 # --- System checks of one backend in TASKS. See docs/checks.md
 
 
-def of_backend(backend: "LeaseQueueBackend") -> Iterator[CheckMessage]:
+def of_backend(alias: str, params: dict[str, Any]) -> Iterator[CheckMessage]:
     """Yield what is wrong with a backend's entry in TASKS."""
-    where = f"TASKS[{backend.alias!r}]"
+    where = f"TASKS[{alias!r}]"
     if not apps.is_installed("django_leasequeue"):
         yield _error(
             "E401",
@@ -195,16 +192,18 @@ def of_backend(backend: "LeaseQueueBackend") -> Iterator[CheckMessage]:
             "Add 'django_leasequeue' to INSTALLED_APPS, and migrate.",
         )
         return
-    yield from _of_options(backend, f"{where}['OPTIONS']")
-    yield from _of_queues(backend.params.get("QUEUES", []), f"{where}['QUEUES']")
-    yield from _of_database(backend, where)
+    options = params.get("OPTIONS", {})
+    yield from _of_options(options, f"{where}['OPTIONS']")
+    yield from _of_queues(params.get("QUEUES", []), f"{where}['QUEUES']")
+    if type(options) is dict and options.get("database") is not None:
+        yield from _of_database(options["database"], where)
 
 
-def _of_options(backend: "LeaseQueueBackend", where: str) -> Iterator[CheckMessage]:
-    if type(backend.options) is not dict:
+def _of_options(options: Any, where: str) -> Iterator[CheckMessage]:
+    if type(options) is not dict:
         yield _error("E402", f"{where} is no dict.", "Make it one.")
         return
-    for name in sorted(map(str, backend.options.keys() - KNOWN)):
+    for name in sorted(map(str, options.keys() - KNOWN)):
         close = get_close_matches(name, KNOWN, n=1)
         hint = f"Did you mean {close[0]!r}?" if close else None
         yield _error(
@@ -212,9 +211,9 @@ def _of_options(backend: "LeaseQueueBackend", where: str) -> Iterator[CheckMessa
             f"{where} has the unknown key {name!r}.",
             hint or f"There are {', '.join(sorted(KNOWN))}.",
         )
-    for name, value in backend.defaults.items():
+    for name in FOR_ALL & options.keys():
         try:
-            TaskOptions(name=where, func=_nothing, **{name: value})
+            TaskOptions(name=where, func=lambda: None, **{name: options[name]})
         except (TypeError, ValueError) as error:
             yield _error("E403", f"{where}[{name!r}] can't be: {error}", None)
 
@@ -238,12 +237,9 @@ def _of_queues(queues: Any, where: str) -> Iterator[CheckMessage]:
             )
 
 
-def _of_database(backend: "LeaseQueueBackend", where: str) -> Iterator[CheckMessage]:
+def _of_database(alias: str, where: str) -> Iterator[CheckMessage]:
     from django_leasequeue.models import Job
 
-    alias = backend.database
-    if alias is None:
-        return
     if alias not in connections.settings:
         close = get_close_matches(str(alias), connections.settings, n=1)
         yield _error(
@@ -258,10 +254,6 @@ def _of_database(backend: "LeaseQueueBackend", where: str) -> Iterator[CheckMess
             "table of jobs.",
             "Name the database that has it, or let the router allow it.",
         )
-
-
-def _nothing() -> None:
-    """Stands for any function."""
 
 
 def _error(id: str, message: str, hint: str | None) -> CheckMessage:

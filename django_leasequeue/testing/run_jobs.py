@@ -45,7 +45,7 @@ from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.run import atomic, callbacks, runner
 from django_leasequeue.worker.run.callbacks import call_all
 from django_leasequeue.worker.run.connection_threads import keep_clients
-from django_leasequeue.worker.run.store import StepQuestions
+from django_leasequeue.worker.run.steps import StepQuestions
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -8,13 +8,10 @@ import pytest
 from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Failed, RetryLater
+from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
-from django_leasequeue.worker.supervisor.killed_runs import (
-    KilledRun,
-    TimedOutRun,
-    TimedRun,
-)
+from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
 from django_leasequeue.worker.threads import Level
 from tests.executor import Working
 from tests.factories import JobFactory

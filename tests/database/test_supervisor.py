@@ -19,11 +19,11 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.states import Status
 from django_leasequeue.worker import threads
+from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
 from django_leasequeue.worker.supervisor import child_pool, lease_table, supervisor
 from django_leasequeue.worker.supervisor.children import ChildProcess
-from django_leasequeue.worker.supervisor.killed_runs import KilledRun
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
 from django_leasequeue.worker.threads import Level
 from tests import tasks, worker_tasks

@@ -4,7 +4,9 @@ import ast
 import subprocess
 import sys
 import tomllib
+from graphlib import TopologicalSorter
 
+import grimp
 import pytest
 
 from tests.processes import ROOT
@@ -22,6 +24,15 @@ def test_import_contracts():
     )
     assert process.returncode == 0, process.stdout + process.stderr
     assert "0 broken" in process.stdout
+
+
+def test_no_import_cycles():
+    """Imports in functions and those for type checkers count, too."""
+    graph = grimp.build_graph("django_leasequeue", cache_dir=None)
+    imports = {m: graph.find_modules_directly_imported_by(m) for m in graph.modules}
+    # Job has its manager, and the manager's annotations name Job.
+    imports["django_leasequeue.managers"].remove("django_leasequeue.models")
+    TopologicalSorter(imports).prepare()  # its CycleError names the modules
 
 
 def words():

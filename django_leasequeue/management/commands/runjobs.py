@@ -244,7 +244,7 @@ def _worker_class(
 
         return InProcess
     # Not at the top: Windows has not all that it imports.
-    from django_leasequeue.worker.child.bootstrap import VARIABLE
+    from django_leasequeue.worker.child.__main__ import VARIABLE
     from django_leasequeue.worker.supervisor.supervisor import Supervisor
 
     if VARIABLE in os.environ:

@@ -1,272 +1,227 @@
-"""The work of a child process, once bootstrap.py has set up the project.
+"""The start of a child: what its supervisor hands to it, and the project's own set-up.
 
-Only a supervisor starts such a process.
-The main thread owns the signals and the loop; another one hears what the supervisor says.
-A child ends when it is told to, when it has had its share of --stop-after or its number of
---max-jobs, or when the pipe from the supervisor ends, since then its leases are not renewed.
-
-With --reload it is imported even if Django could not be set up, so what needs models is
-imported in the functions.
+This file is also the program that a child process runs. Until the project has set up Django it
+imports the standard library and the bare `django` alone: what manage.py does first, such as
+patching or tracing modules, has to come before they are imported.
 """
 
 import gc
-import importlib
-import logging
+import json
+import os
+import runpy
 import signal
 import sys
-import traceback
-from collections.abc import Callable, Iterator
-from importlib.util import find_spec
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
-from typing import Any
-from uuid import UUID
+from typing import NoReturn
 
-from django.utils.autoreload import iter_all_python_module_files
+import django
 
-from django_leasequeue.worker import log
-from django_leasequeue.worker.child.bootstrap import ChildBootstrap, main
-from django_leasequeue.worker.child.runs import TooManyThreads
-from django_leasequeue.worker.messages import (
-    PipeToSupervisor,
-    Receiver,
-    Sender,
-    StartedJobs,
-)
-from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.threads import (
-    BackgroundThread,
-    Level,
-    Stop,
-    Wakeup,
-    essential_thread,
-    exit_now,
-)
-
-_SIGTERM = "the child got SIGTERM"
+# Set until the project has set up Django. What may be done only once on a machine, such as
+# opening a port in manage.py, can ask for it.
+VARIABLE = "LEASEQUEUE_CHILD"
+# Signals that are held back while a child starts, until it has said how it takes them.
+HELD_BACK = (signal.SIGINT, signal.SIGHUP, signal.SIGTERM)
+# More objects than imports make.
+_NO_SEARCH = 100_000_000
 
 
-def work(
-    bootstrap: ChildBootstrap, failure: BaseException | None, early: list[int]
-) -> None:
-    """Run jobs until told to stop. Django is set up.
+@dataclass(slots=True, kw_only=True)
+class ChildBootstrap:
+    """A child's options; as file descriptors its ends of the two pipes and its board."""
 
-    `failure`: the error for which the project's own program could not set it up, if any.
-    `early`: the SIGTERMs that came before this function handles them.
-    """
-    wakeup = Wakeup()
-    stop = Stop(wakeup.wake)
-    _own_sigterm(stop)
-    if early:
-        stop.request(Level.GRACEFUL, _SIGTERM)
-    options = WorkerOptions.from_json(bootstrap.options)
-    reports = _reports(bootstrap, options)
-    log.configure(options.verbosity)
-    if failure is not None:
-        log.logger.warning(
-            "%s can't be run once more in a child process, which does without: %r",
-            bootstrap.program,
-            failure,
-            exc_info=failure,
+    options: str
+    reports: int
+    control: int
+    board: int
+    # The parent's sys.path: a project may be importable only by what manage.py added.
+    path: list[str]
+    # PYTHONPATH as the project's own processes are to see it.
+    python_path: str | None
+    # The program that called Django's command line in the parent, and its arguments: a file,
+    # or a module that was started by `python -m`. None if it was another kind of program.
+    program: str | None = None
+    is_module: bool = False
+    arguments: list[str] = field(default_factory=list)
+    # Set by the child once all that it runs is imported.
+    is_ready: bool = False
+    # What gc.get_threshold() was before the imports.
+    thresholds: tuple[int, ...] = ()
+
+    @classmethod
+    def make(
+        cls, options: str, reports: int, control: int, board: int
+    ) -> "ChildBootstrap":
+        """Return the bootstrap of a new child of this process."""
+        program, is_module, arguments = _program() or (None, False, [])
+        return cls(
+            options=options,
+            reports=reports,
+            control=control,
+            board=board,
+            path=[os.path.abspath(entry) for entry in sys.path],
+            python_path=os.environ.get("PYTHONPATH"),
+            program=program,
+            is_module=is_module,
+            arguments=arguments,
         )
-    try:
-        left = _work(options, reports, stop, wakeup, bootstrap)
-    except TooManyThreads as error:
-        log.logger.error("%s Give --threads a smaller number.", error)
-        logging.shutdown()
-        exit_now(1)
-    reports.leaving()
-    if left:
-        # Threads whose task does not return would be in the way of an orderly end, and so
-        # would the one in which asgiref awaits an `async def` callback.
-        logging.shutdown()
-        exit_now(0)
+
+    def environment(self) -> dict[str, str]:
+        """Return the child's environment: this one's, and the bootstrap."""
+        return {
+            **os.environ,
+            VARIABLE: json.dumps(asdict(self)),
+            # To find Django and this package; apply() puts the project's own value back.
+            "PYTHONPATH": os.pathsep.join(self.path),
+        }
+
+    @classmethod
+    def take(cls) -> "ChildBootstrap":
+        """Return the bootstrap of this process, which a newer supervisor may have written."""
+        known = {field.name for field in fields(cls)}
+        given = json.loads(os.environ[VARIABLE])
+        return cls(**{key: value for key, value in given.items() if key in known})
+
+    def apply(self) -> None:
+        """Make imports work as in the parent, here and in processes started from here."""
+        sys.path[:] = self.path
+        if self.python_path is None:
+            os.environ.pop("PYTHONPATH", None)
+        else:
+            os.environ["PYTHONPATH"] = self.python_path
+        for descriptor in (self.reports, self.control, self.board):
+            os.set_inheritable(descriptor, False)
+
+    def search_for_garbage(self) -> None:
+        """Have Python search for garbage as usual, unless the project has set when it does."""
+        if gc.get_threshold()[0] == _NO_SEARCH:
+            gc.set_threshold(*self.thresholds)
+
+    def set_up(self, then: Callable[[BaseException | None], None]) -> NoReturn:
+        """Have the project set up Django as it did in the parent, call `then(None)` and exit.
+
+        The parent's program is run once more, with its arguments, as far as to
+        django.setup(): what follows there is not run. If it fails before, Django is set up
+        without it, and `then` gets what it raised.
+        """
+        process, setup, main = os.getpid(), django.setup, sys.modules["__main__"]
+
+        def go_on(failure: BaseException | None = None) -> NoReturn:
+            # Processes that tasks start by multiprocessing import it.
+            sys.modules["__main__"] = main
+            os.environ.pop(VARIABLE, None)
+            then(failure)
+            sys.exit()
+
+        def set_up_and_go_on(set_prefix: bool = True) -> None:
+            django.setup = setup
+            setup(set_prefix)
+            if os.getpid() == process:  # else it is a copy that the program has forked
+                go_on()
+
+        if self.program is None:
+            setup()
+            go_on()
+        django.setup = set_up_and_go_on
+        try:
+            sys.argv = [self.program, *self.arguments]
+            if self.is_module:
+                runpy.run_module(self.program, run_name="__main__", alter_sys=True)
+            else:
+                runpy.run_path(self.program, run_name="__main__")
+            raise RuntimeError(f"{self.program} ended without setting up Django.")
+        except BaseException as error:
+            if django.setup is setup or os.getpid() != process:
+                raise
+            failure = error
+        django.setup = setup
+        try:
+            setup()
+        except Exception:
+            # Most likely for the same reason, of which the first error tells more.
+            raise failure from None
+        go_on(failure)
 
 
-def _reports(bootstrap: ChildBootstrap, options: WorkerOptions) -> PipeToSupervisor:
-    board = StartedJobs(bootstrap.board, options.most_held)
-    return PipeToSupervisor(Sender(bootstrap.reports), board, options.drain)
+def command(number: int) -> list[str]:
+    """Return the command of a child. `number` is only for people who list processes."""
+    flags = [f"-W{option}" for option in sys.warnoptions]
+    for name, value in sys._xoptions.items():
+        flags.append(f"-X{name}" if value is True else f"-X{name}={value}")
+    # This file keeps its place: a later release may be installed by the time this is run.
+    # Without -P, Python would look for modules in this file's folder first.
+    return [sys.executable, *flags, "-P", __file__, str(number)]
 
 
-def _own_sigterm(stop: Stop) -> None:
-    """Have SIGTERM stop this child gracefully, however often it comes.
+def _program() -> tuple[str, bool, list[str]] | None:
+    """Return the program and the arguments by which Django's command line is running.
 
-    A service manager may send it to the whole group, so only the supervisor counts signals.
+    Only if the command is named among the arguments: a program that runs commands of its own
+    choice may do more beside, which is not to be done once more by each child.
     """
-    signal.signal(signal.SIGTERM, lambda *_: stop.request(Level.GRACEFUL, _SIGTERM))
+    frame = sys._getframe()
+    while frame.f_code.co_qualname != "ManagementUtility.execute":
+        if frame.f_back is None:
+            return None
+        frame = frame.f_back
+    main = sys.modules["__main__"]
+    spec, file = getattr(main, "__spec__", None), getattr(main, "__file__", None)
+    if spec is not None and spec.name != "__main__":
+        program, is_module, names = spec.name, True, {spec.name, spec.parent}
+    elif file is not None and Path(file).is_file():
+        program, is_module, names = os.path.abspath(file), False, {sys.argv[0]}
+    else:
+        return None
+    arguments = _given_after(names)
+    if frame.f_locals["self"].argv[1] not in arguments:
+        return None
+    return program, is_module, arguments
 
 
-def _work(
-    options: WorkerOptions,
-    reports: PipeToSupervisor,
-    stop: Stop,
-    wakeup: Wakeup,
-    bootstrap: ChildBootstrap,
-) -> int:
-    """Run the loop; return how many jobs and callbacks still ran when it ended."""
-    from django_leasequeue.tasks import registry
-    from django_leasequeue.worker.child.loop import Loop
-    from django_leasequeue.worker.child.runs import HeldRuns
-    from django_leasequeue.worker.run import middleware
-    from django_leasequeue.worker.supervisor.keeper import remove_worker, worker_name
+def _given_after(names: set[str]) -> list[str]:
+    """Return the arguments as they were given, since a program may take out its own."""
+    for place, word in enumerate(sys.orig_argv):
+        if word in names:
+            return sys.orig_argv[place + 1 :]
+    return sys.argv[1:]
 
-    tasks = registry.load()
-    middleware.loaded()
-    # A module of the project's may have set its own handler.
-    _own_sigterm(stop)
-    # What is there by now stays, and each search through it for garbage would hold up jobs
-    # for some hundredths of a second.
-    gc.collect()
-    gc.freeze()
-    bootstrap.search_for_garbage()
-    running, control = HeldRuns(), Receiver(bootstrap.control)
-    # Not before the code is loaded: if that fails, wait_for_change() reads the pipe.
-    essential_thread(
-        _hear, control, reports, stop, running, wakeup, name="leasequeue-control"
-    ).start()
-    name = worker_name()
-    # Before the child is ready: the loop raises TooManyThreads if it can't start them.
-    loop = Loop(options, name, reports, running, stop, wakeup)
-    watcher = Watcher(reports.changed) if options.reload else None
-    bootstrap.is_ready = True
-    reports.ready(name, tasks)
+
+def main() -> None:
+    """Set up the project, run jobs until told to stop, and exit with 0."""
+    pid, bootstrap = os.getpid(), ChildBootstrap.take()
+    bootstrap.apply()
+    # What imports make stays. To search it for garbage again and again while they go on takes
+    # a fifth of the time of a start.
+    bootstrap.thresholds = gc.get_threshold()
+    gc.set_threshold(_NO_SEARCH)
+    # Ctrl-C and a closing terminal reach the whole process group; what follows is for the
+    # supervisor to say. It starts its children with all blocked, so that none comes early.
+    # Ignored rather than handled: so programs that a task runs live on, too.
+    for number in (signal.SIGINT, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)
+    early: list[int] = []
+    signal.signal(signal.SIGTERM, lambda number, _: early.append(number))
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, HELD_BACK)
+
+    def work(failure: BaseException | None) -> None:
+        from django_leasequeue.worker.child import process
+
+        process.work(bootstrap, failure, early)
+
     try:
-        return loop.run()
-    finally:
-        if watcher:
-            watcher.close()
-        if not reports.gives_back:
-            remove_worker(name, options.database)
+        bootstrap.set_up(work)
+    except BaseException as error:
+        if bootstrap.is_ready or os.getpid() != pid:
+            raise
+        if not json.loads(bootstrap.options).get("reload"):
+            raise
+        sys.excepthook(type(error), error, error.__traceback__)
+        from django_leasequeue.worker.child import process
+
+        process.wait_for_change(bootstrap, error)
 
 
-def _hear(
-    control: Receiver,
-    reports: PipeToSupervisor,
-    stop: Stop,
-    running: Any,
-    wakeup: Wakeup,
-) -> None:
-    """Do what the supervisor says, until the supervisor is gone."""
-    from django_leasequeue.worker.supervisor.killed_runs import KilledRun
-
-    for message in control:
-        match message:
-            case {"do": "stop", "why": why}:
-                stop.request(Level.GRACEFUL, why)
-            case {"do": "retire", "why": why}:
-                stop.retire(why)
-            case {"do": "leave"}:
-                stop.request(Level.AT_ONCE, "at once")
-            case {"do": "killed"}:
-                running.add_killed(KilledRun.from_message(message))
-                wakeup.wake()
-            case {"do": "renewed", "token": token, "ids": ids, "at": at}:
-                running.renewed(UUID(token), ids, at)
-            case {"do": "cancel", "token": token, "ids": ids}:
-                running.cancel(UUID(token), ids)
-            case {"do": "lost", "token": token, "ids": ids, "why": why}:
-                running.lose(UUID(token), ids, why)
-    reports.gives_back = False
-    log.logger.warning("The supervisor is gone, so this child stops.")
-    stop.request(Level.GRACEFUL, "the supervisor is gone")
-
-
-# --- Changes of the code, for --reload
-
-# Django's own StatReloader looks once a second, too.
-_LOOK_EVERY = 1.0
-
-
-def wait_for_change(bootstrap: ChildBootstrap, error: BaseException) -> None:
-    """Watch the code that could not be loaded, until the supervisor ends this process.
-
-    For --reload: the supervisor does so once it hears of a change, and starts another child.
-    One of release 0.1.0 asks it to stop, and would kill it only after the shutdown timeout.
-    """
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    options = WorkerOptions.from_json(bootstrap.options)
-    reports = _reports(bootstrap, options)
-    Watcher(reports.changed, error)
-    log.configure(options.verbosity)
-    log.logger.error("The code can't be loaded. It is tried again once it has changed.")
-    for message in Receiver(bootstrap.control):
-        if message["do"] in ("stop", "leave"):
-            reports.leaving()
-            return
-
-
-class Watcher(BackgroundThread):
-    """A thread that calls `changed(path)` once, for the first file that changes.
-
-    `error`: what kept the code from being loaded. The files that it came from are watched,
-    too, and so is a module that it missed: once that is there, it counts as changed.
-    """
-
-    def __init__(
-        self, changed: Callable[[str], object], error: BaseException | None = None
-    ) -> None:
-        super().__init__("leasequeue-reload")
-        self._changed = changed
-        self._times: dict[Path, float] = {}
-        # Files that are no modules of this process: manage.py, and those that did not load.
-        self._more = {Path(file) for file in (sys.argv[0], *_files_of(error))}
-        self._missing = [name for name in _missing_in(error) if not _is_there(name)]
-        self._look()
-        self.start()
-
-    def work(self) -> None:
-        while not self._stop.wait(_LOOK_EVERY):
-            changed = self._look()
-            if changed is not None:
-                self._changed(str(changed))
-                return
-
-    def _look(self) -> Path | str | None:
-        """Return a file that has changed since the last look, or a module that has appeared."""
-        for path in iter_all_python_module_files() | self._more:
-            try:
-                time = path.stat().st_mtime
-            except OSError:
-                # Removed, or about to be replaced by an editor.
-                continue
-            if self._times.setdefault(path, time) != time:
-                return path
-        return next(filter(_is_there, self._missing), None)
-
-
-def _chain(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield an error and its causes."""
-    while error is not None:
-        yield error
-        error = error.__cause__ or error.__context__
-
-
-def _files_of(error: BaseException | None) -> Iterator[str]:
-    """Yield the files that an error came through; the modules in them are not loaded."""
-    for cause in _chain(error):
-        for frame, _ in traceback.walk_tb(cause.__traceback__):
-            yield frame.f_code.co_filename
-        if isinstance(cause, SyntaxError) and cause.filename:
-            yield cause.filename
-
-
-def _missing_in(error: BaseException | None) -> Iterator[str]:
-    """Yield the names of modules that may be what an import has missed."""
-    for cause in _chain(error):
-        if isinstance(cause, ImportError) and cause.name:
-            yield cause.name
-            # "tasks" of "from shop import tasks"; Python 3.11 does not tell it.
-            if part := getattr(cause, "name_from", None):
-                yield f"{cause.name}.{part}"
-
-
-def _is_there(module: str) -> bool:
-    importlib.invalidate_caches()
-    try:
-        return find_spec(module) is not None
-    except Exception:  # the package that it is in may be as broken
-        return False
-
-
-# A supervisor of release 0.1.0 starts its children by `python -m`.
+# command() runs this file by its path, a supervisor of release 0.1.0 by `python -m`.
 if __name__ == "__main__":
     main()

@@ -20,7 +20,13 @@ from django_leasequeue.outcomes import Cancelled, Outcome, Released
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.child.claimer import HORIZON, PATIENCE, ClaimAhead
-from django_leasequeue.worker.child.runs import CoroutinePool, HeldRuns, Run, ThreadPool
+from django_leasequeue.worker.child.runs import (
+    CoroutinePool,
+    HeldRuns,
+    KilledRun,
+    Run,
+    ThreadPool,
+)
 from django_leasequeue.worker.child.settler import Settler
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.database import DatabaseReach
@@ -38,7 +44,6 @@ from django_leasequeue.worker.run.callbacks import CallbackThreads, warn_not_cal
 from django_leasequeue.worker.run.outcome import failure, let_go
 from django_leasequeue.worker.run.store import ProgressWriter, StepStore
 from django_leasequeue.worker.run.timeout import NO_LIMIT, Deadlines, Limit
-from django_leasequeue.worker.supervisor.killed_runs import KilledRun
 from django_leasequeue.worker.threads import Stop
 
 # Seconds that threads have to close their connections.

@@ -10,15 +10,16 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextvars import Context
 from dataclasses import dataclass, field
+from datetime import timedelta
 from itertools import chain, groupby
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 from django.db import connections
 
 from django_leasequeue import clock
 from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.outcomes import Outcome
+from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.log import log_about, logger
@@ -27,9 +28,6 @@ from django_leasequeue.worker.run.connection_threads import (
     QueueThreads,
 )
 from django_leasequeue.worker.threads import essential_thread
-
-if TYPE_CHECKING:
-    from django_leasequeue.worker.supervisor.killed_runs import KilledRun
 
 
 class TooManyThreads(RuntimeError):
@@ -60,6 +58,44 @@ class Run:
     def is_async(self) -> bool:
         """Whether it runs in the event loop."""
         return self.task is not None and self.task.is_async
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class KilledRun:
+    """A run that was killed with its child, and the outcome that the supervisor has stored.
+
+    The supervisor tells another child of it, over the pipe. The rest that callbacks need the
+    child reads in the row, which may be that of another round by then, with other arguments.
+    """
+
+    job_id: int
+    round: int
+    outcome: Outcome
+
+    def to_message(self) -> dict[str, Any]:
+        """Return the message for the child that is to call the callbacks."""
+        outcome, wait = self.outcome, None
+        if isinstance(outcome, RetryLater):
+            wait = outcome.delay.total_seconds()
+        error = getattr(outcome, "error", None)
+        return {
+            "do": "killed",
+            "id": self.job_id,
+            "round": self.round,
+            "error": error,
+            "wait": wait,
+        }
+
+    @classmethod
+    def from_message(cls, message: dict[str, Any]) -> "KilledRun":
+        """Return the run from the supervisor's message."""
+        error, wait = message["error"], message["wait"]
+        outcome: Outcome = Cancelled()
+        if wait is not None:
+            outcome = RetryLater(timedelta(seconds=wait), error)
+        elif error is not None:
+            outcome = Failed(error)
+        return cls(message["id"], message["round"], outcome)
 
 
 class ThreadPool(QueueThreads[Run]):
@@ -197,20 +233,20 @@ class HeldRuns:
         runs = sum(len(of_token) for of_token in tuple(self._runs.values()))
         return runs + len(self._killed)
 
-    def add_killed(self, killed: "KilledRun") -> None:
+    def add_killed(self, killed: KilledRun) -> None:
         """Enter a run that was killed with another process."""
         with self._lock:
             self._killed.add(killed)
             self._arrived.append(killed)
 
-    def take_killed(self) -> "list[KilledRun]":
+    def take_killed(self) -> list[KilledRun]:
         """Return the killed runs that have been entered since the last call."""
         killed: list[KilledRun] = []
         while self._arrived:
             killed.append(self._arrived.popleft())
         return killed
 
-    def remove_killed(self, killed: "KilledRun") -> None:
+    def remove_killed(self, killed: KilledRun) -> None:
         """Remove a killed run, whose callbacks are over."""
         with self._lock:
             self._killed.discard(killed)

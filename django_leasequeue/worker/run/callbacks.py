@@ -25,7 +25,7 @@ from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater, S
 from django_leasequeue.signals import job_settled
 from django_leasequeue.tasks import job_spec, serialization
 from django_leasequeue.tasks.options import Answers, TaskOptions
-from django_leasequeue.worker.child.runs import Run
+from django_leasequeue.worker.child.runs import KilledRun, Run
 from django_leasequeue.worker.log import (
     LOST,
     log_about,
@@ -41,7 +41,7 @@ from django_leasequeue.worker.run.connections import (
     JobConnections,
     close_all,
 )
-from django_leasequeue.worker.supervisor.killed_runs import KilledRun
+from django_leasequeue.worker.supervisor.killed_runs import read_killed
 
 # So many runs whose callbacks are not over keep the process from claiming more jobs, or
 # callbacks would pile up without end.
@@ -176,7 +176,7 @@ class CallbackThreads(QueueThreads[Run | KilledRun]):
         """Read what callbacks need from the row of a killed run; None if there is none."""
         try:
             with JobConnections():
-                return killed.run(self._database)
+                return read_killed(killed, self._database)
         except Exception as error:
             logger.error(
                 "Job %s: its callbacks are not called, since its row can't be read: %s",

@@ -8,7 +8,7 @@ import contextlib
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from django.apps import apps
 from django.core.exceptions import SynchronousOnlyOperation
@@ -19,17 +19,29 @@ from django_leasequeue.db import transactions
 from django_leasequeue.db.errors import in_transaction
 from django_leasequeue.jobs.claimed_job import ClaimedJob, own_row
 
-if TYPE_CHECKING:
-    from django_leasequeue.worker.child.runs import Run
-    from django_leasequeue.worker.context import JobContext
+
+class _Context(Protocol):
+    """What this module uses of a JobContext."""
+
+    database: str | None
+    connection: Any
+    told_why: str | None
+
+
+class _Run(Protocol):
+    job: ClaimedJob
+
+    @property
+    def context(self) -> _Context: ...
+
 
 # The part of a lease after which the supervisor has missed a renewal, which it does at a third.
 _PART = 0.5
 # The run that this thread or coroutine belongs to.
-_run: ContextVar["Run | None"] = ContextVar("leasequeue_run", default=None)
+_run: ContextVar[_Run | None] = ContextVar("leasequeue_run", default=None)
 
 
-def enter(run: "Run") -> None:
+def enter(run: _Run) -> None:
     """Have the transactions that follow in this context renew the lease of `run`."""
     _run.set(run)
 
@@ -89,7 +101,7 @@ def _renew_apart(connection: Any) -> None:
         pass  # its commit renews the lease
 
 
-def renew_if_due(job: ClaimedJob, context: "JobContext") -> bool:
+def renew_if_due(job: ClaimedJob, context: _Context) -> bool:
     """Renew a run's lease in this thread's transaction, if due; return whether that was done."""
     # A run that was told that it is lost must not have its outcome accepted.
     if context.database is None or context.told_why is not None or not _is_due(job):
@@ -106,7 +118,7 @@ def renew_if_due(job: ClaimedJob, context: "JobContext") -> bool:
         raise
 
 
-def may_last(job: ClaimedJob, context: "JobContext") -> bool:
+def may_last(job: ClaimedJob, context: _Context) -> bool:
     """Whether a job may still be the run's, though by the clock its lease has ended."""
     if context.database is None:
         return False
@@ -114,7 +126,10 @@ def may_last(job: ClaimedJob, context: "JobContext") -> bool:
     if not mine.features.has_select_for_update:
         # On SQLite a transaction that keeps the lease from being renewed keeps other workers from
         # the job, too.
-        return _is_own(job, context.database)
+        try:
+            return own_row(_jobs(context.database), job).exists()
+        except (Error, SynchronousOnlyOperation):
+            return True  # the supervisor tells once another worker has it
     if used is None or used.connection is None or used.autocommit:
         return False
     if used is not mine:
@@ -132,13 +147,6 @@ def _renew(job: ClaimedJob, database: str) -> bool:
 def _jobs(database: str) -> Any:
     # A child imports this module even where Django can't be set up, and there are no models.
     return apps.get_model("leasequeue", "Job").objects.using(database)
-
-
-def _is_own(job: ClaimedJob, database: str) -> bool:
-    try:
-        return own_row(_jobs(database), job).exists()
-    except (Error, SynchronousOnlyOperation):
-        return True  # the supervisor tells once another worker has it
 
 
 def _is_due(job: ClaimedJob) -> bool:

@@ -11,11 +11,12 @@ import os
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from asgiref.sync import iscoroutinefunction
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connections
+from django.db.models import QuerySet
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
@@ -27,9 +28,6 @@ from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.errors import breaks_databases
 from django_leasequeue.worker.log import log_about, logger
 from django_leasequeue.worker.run.waits import Waiting, awaited, in_thread, waited
-
-if TYPE_CHECKING:
-    from django_leasequeue.worker.run.store import StepQuestions
 
 # Seconds after which a run that waits for the database looks whether it has lost its lease.
 _LOOK_EVERY = 0.2
@@ -56,6 +54,43 @@ class StoreUnavailable(Exception):
         self.pause, self.is_away = pause, is_away
 
 
+class StepQuestions:
+    """Reads and records steps on `database`. Each method returns a Future at once.
+
+    A subclass says in `_ask` which thread does it.
+    """
+
+    def __init__(self, database: str) -> None:
+        # Tasks import this module, with JobContext, before the models can be imported.
+        from django_leasequeue.models import Job, Step
+
+        self._jobs = Job.objects.using(database)
+        self._all_steps = Step.objects.using(database).order_by()
+
+    def names(self, job: ClaimedJob) -> Future[Any]:
+        """Read the names of the steps that are recorded for the job's round."""
+        return self._ask(lambda: set(self._steps(job).values_list("name", flat=True)))
+
+    def result(self, job: ClaimedJob, name: str) -> Future[Any]:
+        """Read the result of a step that is recorded."""
+        step = self._steps(job).filter(name=name)
+        return self._ask(lambda: step.values_list("result", flat=True).get())
+
+    def record(
+        self, job: ClaimedJob, name: str, result: str, seconds: float, first: bool
+    ) -> Future[Any]:
+        """Record a step; see jobs.steps for the result."""
+        return self._ask(
+            lambda: self._jobs.record_step(job, name, result, seconds, first=first)
+        )
+
+    def _steps(self, job: ClaimedJob) -> QuerySet[Any]:
+        return self._all_steps.filter(job_id=job.id, round=job.round)
+
+    def _ask(self, call: Callable[[], Any]) -> Future[Any]:
+        raise NotImplementedError
+
+
 class _Found(NamedTuple):
     """What a step returned in an earlier run."""
 
@@ -65,7 +100,7 @@ class _Found(NamedTuple):
 class Steps:
     """The steps of one run. May be used in any thread and any coroutine of its task."""
 
-    def __init__(self, context: Any, job: ClaimedJob, store: "StepQuestions") -> None:
+    def __init__(self, context: Any, job: ClaimedJob, store: StepQuestions) -> None:
         self._context, self._job, self._store = context, job, store
         self._process = os.getpid()
         self._lock = threading.Lock()

@@ -11,15 +11,14 @@ from concurrent.futures import Future
 from typing import Any
 
 from django.db import DataError, Error, IntegrityError, connections
-from django.db.models import QuerySet
 
 from django_leasequeue import clock, db
-from django_leasequeue.jobs.claimed_job import ClaimedJob, own_row
-from django_leasequeue.models import Job, Step
+from django_leasequeue.jobs.claimed_job import own_row
+from django_leasequeue.models import Job
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.database import DatabaseRetry, TimeLimit
 from django_leasequeue.worker.log import logger
-from django_leasequeue.worker.run.steps import StoreUnavailable
+from django_leasequeue.worker.run.steps import StepQuestions, StoreUnavailable
 from django_leasequeue.worker.threads import essential_thread
 
 # Seconds between two rounds of writes.
@@ -94,41 +93,6 @@ class ProgressWriter:
                         run.job.unstored_progress = None
             elif not is_own and not run.closed:
                 run.context.lose("the row says that it is no longer this worker's")
-
-
-class StepQuestions:
-    """Reads and records steps on `database`. Each method returns a Future at once.
-
-    A subclass says in `_ask` which thread does it.
-    """
-
-    def __init__(self, database: str) -> None:
-        self._database = database
-
-    def names(self, job: ClaimedJob) -> Future[Any]:
-        """Read the names of the steps that are recorded for the job's round."""
-        return self._ask(lambda: set(self._steps(job).values_list("name", flat=True)))
-
-    def result(self, job: ClaimedJob, name: str) -> Future[Any]:
-        """Read the result of a step that is recorded."""
-        step = self._steps(job).filter(name=name)
-        return self._ask(lambda: step.values_list("result", flat=True).get())
-
-    def record(
-        self, job: ClaimedJob, name: str, result: str, seconds: float, first: bool
-    ) -> Future[Any]:
-        """Record a step; see jobs.steps for the result."""
-        jobs = Job.objects.using(self._database)
-        return self._ask(
-            lambda: jobs.record_step(job, name, result, seconds, first=first)
-        )
-
-    def _steps(self, job: ClaimedJob) -> QuerySet[Any]:
-        steps = Step.objects.using(self._database).order_by()
-        return steps.filter(job_id=job.id, round=job.round)
-
-    def _ask(self, call: Callable[[], Any]) -> Future[Any]:
-        raise NotImplementedError
 
 
 class StepStore(StepQuestions):

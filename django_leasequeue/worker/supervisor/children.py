@@ -11,7 +11,7 @@ from pathlib import Path
 from uuid import UUID
 
 from django_leasequeue import clock
-from django_leasequeue.worker.child.bootstrap import HELD_BACK, ChildBootstrap, command
+from django_leasequeue.worker.child.__main__ import HELD_BACK, ChildBootstrap, command
 from django_leasequeue.worker.log import logger, plural
 from django_leasequeue.worker.messages import Message, Receiver, Sender, StartedJobs
 from django_leasequeue.worker.options import WorkerOptions

@@ -26,10 +26,11 @@ from django_leasequeue import clock, db
 from django_leasequeue.jobs.claimed_job import LeaseTerms
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.states import Status
+from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.database import DatabaseRetry, TimeLimit, lift_time_limit
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.supervisor.killed_runs import KilledRun, TimedOutRun
+from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun
 from django_leasequeue.worker.supervisor.lease_table import (
     Holding,
     LeaseTable,

@@ -22,7 +22,7 @@ from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater
 from django_leasequeue.tasks import registry
-from django_leasequeue.worker.child.runs import Run
+from django_leasequeue.worker.child.runs import KilledRun, Run
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.log import log_outcome
 from django_leasequeue.worker.run.outcome import error_entry, failed
@@ -69,64 +69,6 @@ class TimedRun:
         return self.deadline + GRACE
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class KilledRun:
-    """A run that was killed with its child, and the outcome that the supervisor has stored.
-
-    The supervisor tells another child of it, over the pipe. The rest that callbacks need the
-    child reads in the row, which may be that of another round by then, with other arguments.
-    """
-
-    job_id: int
-    round: int
-    outcome: Outcome
-
-    def to_message(self) -> dict[str, Any]:
-        """Return the message for the child that is to call the callbacks."""
-        outcome, wait = self.outcome, None
-        if isinstance(outcome, RetryLater):
-            wait = outcome.delay.total_seconds()
-        error = getattr(outcome, "error", None)
-        return {
-            "do": "killed",
-            "id": self.job_id,
-            "round": self.round,
-            "error": error,
-            "wait": wait,
-        }
-
-    @classmethod
-    def from_message(cls, message: dict[str, Any]) -> "KilledRun":
-        """Return the run from the supervisor's message."""
-        error, wait = message["error"], message["wait"]
-        outcome: Outcome = Cancelled()
-        if wait is not None:
-            outcome = RetryLater(timedelta(seconds=wait), error)
-        elif error is not None:
-            outcome = Failed(error)
-        return cls(message["id"], message["round"], outcome)
-
-    def run(self, database: str) -> Run | None:
-        """Return the run as if it had ended here; None if its row is gone."""
-        job = read_claimed(Job.objects.using(database).filter(pk=self.job_id), uuid4())
-        if job is None:
-            return None
-        match self.outcome:
-            case Failed(error) | RetryLater(error=error):
-                # By now the row may be of a later run.
-                job.attempts, job.worker = error["attempt"] - 1, error["worker"]
-        if job.round != self.round:
-            # Not known any more. Callbacks get None for a text that is no JSON.
-            job.args = job.kwargs = ""
-        try:
-            task = registry.get(job.task)
-        except UnknownTask:
-            task = None
-        run = Run(job, task, JobContext(job, task, Event()))
-        run.closed, run.stored = True, self.outcome
-        return run
-
-
 @dataclass(frozen=True, slots=True)
 class TimedOutRun:
     """A run for which its child was killed, `seconds` after the run began."""
@@ -141,12 +83,13 @@ class TimedOutRun:
         an outcome at the last moment, or the job is another worker's by now. Raises the
         database's errors.
         """
-        job = self._held(database)
+        jobs, token = Job.objects.using(database), self.run.token
+        mine = jobs.running().filter(pk=self.run.job_id, processing_token=token)
+        job = read_claimed(mine, token, with_arguments=False)
         if job is None:
             return Verdict.LOST, None
         outcome = self._outcome(job)
         # The child had the same token, and may have stored an outcome at the last moment.
-        jobs = Job.objects.using(database)
         [settled] = jobs.settle([(job, outcome)], recognise=False)
         if settled.verdict is not Verdict.WRITTEN:
             return settled.verdict, None
@@ -161,12 +104,26 @@ class TimedOutRun:
         wait = timedelta(seconds=self.run.wait)
         return RetryLater(wait, error_entry(job, error))
 
-    def _held(self, database: str) -> ClaimedJob | None:
-        """Return the job while it runs under the run's token."""
-        rows = Job.objects.using(database).running()
-        mine = rows.filter(pk=self.run.job_id, processing_token=self.run.token)
-        # The arguments are not needed any more.
-        return read_claimed(mine, self.run.token, with_arguments=False)
+
+def read_killed(killed: KilledRun, database: str) -> Run | None:
+    """Return a killed run as if it had ended here; None if its row is gone."""
+    job = read_claimed(Job.objects.using(database).filter(pk=killed.job_id), uuid4())
+    if job is None:
+        return None
+    match killed.outcome:
+        case Failed(error) | RetryLater(error=error):
+            # By now the row may be of a later run.
+            job.attempts, job.worker = error["attempt"] - 1, error["worker"]
+    if job.round != killed.round:
+        # Not known any more. Callbacks get None for a text that is no JSON.
+        job.args = job.kwargs = ""
+    try:
+        task = registry.get(job.task)
+    except UnknownTask:
+        task = None
+    run = Run(job, task, JobContext(job, task, Event()))
+    run.closed, run.stored = True, killed.outcome
+    return run
 
 
 def read_claimed(

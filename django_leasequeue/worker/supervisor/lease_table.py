@@ -18,7 +18,8 @@ from django_leasequeue.jobs.claimed_job import LeaseTerms
 from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
-from django_leasequeue.worker.supervisor.killed_runs import KilledRun, TimedOutRun
+from django_leasequeue.worker.child.runs import KilledRun
+from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun
 
 # A lease is renewed after this part of it, so that two renewals in a row may fail.
 _PART = 3

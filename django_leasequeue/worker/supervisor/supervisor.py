@@ -20,6 +20,7 @@ from uuid import UUID
 
 from django_leasequeue import clock
 from django_leasequeue.jobs.queues import shortest_lease
+from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.log import RELEASED, logger, plural, word_for
 from django_leasequeue.worker.messages import Message
@@ -27,7 +28,7 @@ from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.supervisor.child_pool import ChildPlace, ChildPool
 from django_leasequeue.worker.supervisor.children import ChildProcess
 from django_leasequeue.worker.supervisor.keeper import Heartbeat, LeaseKeeper
-from django_leasequeue.worker.supervisor.killed_runs import KilledRun, TimedRun
+from django_leasequeue.worker.supervisor.killed_runs import TimedRun
 from django_leasequeue.worker.supervisor.lease_table import LeaseTable
 from django_leasequeue.worker.threads import (
     GIVING_BACK,

@@ -1,4 +1,4 @@
-"""worker.child.bootstrap: how a child gets its options, and the project's own set-up."""
+"""worker.child.__main__: how a child gets its options, and the project's own set-up."""
 
 import json
 import os
@@ -7,8 +7,8 @@ import sys
 import django
 import pytest
 
-from django_leasequeue.worker.child import bootstrap as bootstrap_module
-from django_leasequeue.worker.child.bootstrap import (
+from django_leasequeue.worker.child import __main__ as bootstrap_module
+from django_leasequeue.worker.child.__main__ import (
     VARIABLE,
     ChildBootstrap,
     _program,

@@ -1,4 +1,4 @@
-"""worker.child.__main__: what counts as a change of the code, for --reload."""
+"""worker.child.process: what counts as a change of the code, for --reload."""
 
 import os
 import subprocess
@@ -7,8 +7,8 @@ from queue import SimpleQueue
 
 import pytest
 
-from django_leasequeue.worker.child import __main__
-from django_leasequeue.worker.child.__main__ import Watcher
+from django_leasequeue.worker.child import process
+from django_leasequeue.worker.child.process import Watcher
 from django_leasequeue.worker.supervisor.children import ChildProcess
 from tests.helpers import DEADLINE, worker_environment
 from tests.workers import options
@@ -17,7 +17,7 @@ from tests.workers import options
 @pytest.fixture
 def changed(monkeypatch, tmp_path):
     """Return what a watcher tells first once code that fails is mended by `mend()`."""
-    monkeypatch.setattr(__main__, "_LOOK_EVERY", 0.01)
+    monkeypatch.setattr(process, "_LOOK_EVERY", 0.01)
     monkeypatch.syspath_prepend(tmp_path)
 
     def watch(module, mend):
@@ -52,7 +52,7 @@ def test_a_module_that_was_missing_is_a_change_once_it_is_there(changed, tmp_pat
 def test_a_child_can_wait_for_a_change_though_django_is_not_set_up():
     """Nor does it import what draws the progress of a drain, which takes long."""
     code = (
-        "import sys, django_leasequeue.worker.child.__main__\n"
+        "import sys, django_leasequeue.worker.child.process\n"
         "assert not {'rich', 'django_leasequeue.models'} & set(sys.modules)"
     )
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -1,0 +1,274 @@
+"""The work of a child process, once __main__.py has set up the project.
+
+Only a supervisor starts such a process.
+The main thread owns the signals and the loop; another one hears what the supervisor says.
+A child ends when it is told to, when it has had its share of --stop-after or its number of
+--max-jobs, or when the pipe from the supervisor ends, since then its leases are not renewed.
+
+With --reload it is imported even if Django could not be set up, so what needs models is
+imported in the functions.
+"""
+
+import gc
+import importlib
+import logging
+import signal
+import sys
+import traceback
+from collections.abc import Callable, Iterator
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Protocol
+from uuid import UUID
+
+from django.utils.autoreload import iter_all_python_module_files
+
+from django_leasequeue.worker import log
+from django_leasequeue.worker.child.runs import HeldRuns, KilledRun, TooManyThreads
+from django_leasequeue.worker.messages import (
+    PipeToSupervisor,
+    Receiver,
+    Sender,
+    StartedJobs,
+)
+from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.threads import (
+    BackgroundThread,
+    Level,
+    Stop,
+    Wakeup,
+    essential_thread,
+    exit_now,
+)
+
+_SIGTERM = "the child got SIGTERM"
+
+
+class Bootstrap(Protocol):
+    """What this module uses of the ChildBootstrap of __main__.py."""
+
+    options: str
+    reports: int
+    control: int
+    board: int
+    program: str | None
+    is_ready: bool
+
+    def search_for_garbage(self) -> None: ...
+
+
+def work(bootstrap: Bootstrap, failure: BaseException | None, early: list[int]) -> None:
+    """Run jobs until told to stop. Django is set up.
+
+    `failure`: the error for which the project's own program could not set it up, if any.
+    `early`: the SIGTERMs that came before this function handles them.
+    """
+    wakeup = Wakeup()
+    stop = Stop(wakeup.wake)
+    _own_sigterm(stop)
+    if early:
+        stop.request(Level.GRACEFUL, _SIGTERM)
+    options = WorkerOptions.from_json(bootstrap.options)
+    reports = _reports(bootstrap, options)
+    log.configure(options.verbosity)
+    if failure is not None:
+        log.logger.warning(
+            "%s can't be run once more in a child process, which does without: %r",
+            bootstrap.program,
+            failure,
+            exc_info=failure,
+        )
+    try:
+        left = _work(options, reports, stop, wakeup, bootstrap)
+    except TooManyThreads as error:
+        log.logger.error("%s Give --threads a smaller number.", error)
+        logging.shutdown()
+        exit_now(1)
+    reports.leaving()
+    if left:
+        # Threads whose task does not return would be in the way of an orderly end, and so
+        # would the one in which asgiref awaits an `async def` callback.
+        logging.shutdown()
+        exit_now(0)
+
+
+def _reports(bootstrap: Bootstrap, options: WorkerOptions) -> PipeToSupervisor:
+    board = StartedJobs(bootstrap.board, options.most_held)
+    return PipeToSupervisor(Sender(bootstrap.reports), board, options.drain)
+
+
+def _own_sigterm(stop: Stop) -> None:
+    """Have SIGTERM stop this child gracefully, however often it comes.
+
+    A service manager may send it to the whole group, so only the supervisor counts signals.
+    """
+    signal.signal(signal.SIGTERM, lambda *_: stop.request(Level.GRACEFUL, _SIGTERM))
+
+
+def _work(
+    options: WorkerOptions,
+    reports: PipeToSupervisor,
+    stop: Stop,
+    wakeup: Wakeup,
+    bootstrap: Bootstrap,
+) -> int:
+    """Run the loop; return how many jobs and callbacks still ran when it ended."""
+    from django_leasequeue.tasks import registry
+    from django_leasequeue.worker.child.loop import Loop
+    from django_leasequeue.worker.run import middleware
+    from django_leasequeue.worker.supervisor.keeper import remove_worker, worker_name
+
+    tasks = registry.load()
+    middleware.loaded()
+    # A module of the project's may have set its own handler.
+    _own_sigterm(stop)
+    # What is there by now stays, and each search through it for garbage would hold up jobs
+    # for some hundredths of a second.
+    gc.collect()
+    gc.freeze()
+    bootstrap.search_for_garbage()
+    running, control = HeldRuns(), Receiver(bootstrap.control)
+    # Not before the code is loaded: if that fails, wait_for_change() reads the pipe.
+    essential_thread(
+        _hear, control, reports, stop, running, wakeup, name="leasequeue-control"
+    ).start()
+    name = worker_name()
+    # Before the child is ready: the loop raises TooManyThreads if it can't start them.
+    loop = Loop(options, name, reports, running, stop, wakeup)
+    watcher = Watcher(reports.changed) if options.reload else None
+    bootstrap.is_ready = True
+    reports.ready(name, tasks)
+    try:
+        return loop.run()
+    finally:
+        if watcher:
+            watcher.close()
+        if not reports.gives_back:
+            remove_worker(name, options.database)
+
+
+def _hear(
+    control: Receiver,
+    reports: PipeToSupervisor,
+    stop: Stop,
+    running: HeldRuns,
+    wakeup: Wakeup,
+) -> None:
+    """Do what the supervisor says, until the supervisor is gone."""
+    for message in control:
+        match message:
+            case {"do": "stop", "why": why}:
+                stop.request(Level.GRACEFUL, why)
+            case {"do": "retire", "why": why}:
+                stop.retire(why)
+            case {"do": "leave"}:
+                stop.request(Level.AT_ONCE, "at once")
+            case {"do": "killed"}:
+                running.add_killed(KilledRun.from_message(message))
+                wakeup.wake()
+            case {"do": "renewed", "token": token, "ids": ids, "at": at}:
+                running.renewed(UUID(token), ids, at)
+            case {"do": "cancel", "token": token, "ids": ids}:
+                running.cancel(UUID(token), ids)
+            case {"do": "lost", "token": token, "ids": ids, "why": why}:
+                running.lose(UUID(token), ids, why)
+    reports.gives_back = False
+    log.logger.warning("The supervisor is gone, so this child stops.")
+    stop.request(Level.GRACEFUL, "the supervisor is gone")
+
+
+# --- Changes of the code, for --reload
+
+# Django's own StatReloader looks once a second, too.
+_LOOK_EVERY = 1.0
+
+
+def wait_for_change(bootstrap: Bootstrap, error: BaseException) -> None:
+    """Watch the code that could not be loaded, until the supervisor ends this process.
+
+    For --reload: the supervisor does so once it hears of a change, and starts another child.
+    One of release 0.1.0 asks it to stop, and would kill it only after the shutdown timeout.
+    """
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    options = WorkerOptions.from_json(bootstrap.options)
+    reports = _reports(bootstrap, options)
+    Watcher(reports.changed, error)
+    log.configure(options.verbosity)
+    log.logger.error("The code can't be loaded. It is tried again once it has changed.")
+    for message in Receiver(bootstrap.control):
+        if message["do"] in ("stop", "leave"):
+            reports.leaving()
+            return
+
+
+class Watcher(BackgroundThread):
+    """A thread that calls `changed(path)` once, for the first file that changes.
+
+    `error`: what kept the code from being loaded. The files that it came from are watched,
+    too, and so is a module that it missed: once that is there, it counts as changed.
+    """
+
+    def __init__(
+        self, changed: Callable[[str], object], error: BaseException | None = None
+    ) -> None:
+        super().__init__("leasequeue-reload")
+        self._changed = changed
+        self._times: dict[Path, float] = {}
+        # Files that are no modules of this process: manage.py, and those that did not load.
+        self._more = {Path(file) for file in (sys.argv[0], *_files_of(error))}
+        self._missing = [name for name in _missing_in(error) if not _is_there(name)]
+        self._look()
+        self.start()
+
+    def work(self) -> None:
+        while not self._stop.wait(_LOOK_EVERY):
+            changed = self._look()
+            if changed is not None:
+                self._changed(str(changed))
+                return
+
+    def _look(self) -> Path | str | None:
+        """Return a file that has changed since the last look, or a module that has appeared."""
+        for path in iter_all_python_module_files() | self._more:
+            try:
+                time = path.stat().st_mtime
+            except OSError:
+                # Removed, or about to be replaced by an editor.
+                continue
+            if self._times.setdefault(path, time) != time:
+                return path
+        return next(filter(_is_there, self._missing), None)
+
+
+def _chain(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error and its causes."""
+    while error is not None:
+        yield error
+        error = error.__cause__ or error.__context__
+
+
+def _files_of(error: BaseException | None) -> Iterator[str]:
+    """Yield the files that an error came through; the modules in them are not loaded."""
+    for cause in _chain(error):
+        for frame, _ in traceback.walk_tb(cause.__traceback__):
+            yield frame.f_code.co_filename
+        if isinstance(cause, SyntaxError) and cause.filename:
+            yield cause.filename
+
+
+def _missing_in(error: BaseException | None) -> Iterator[str]:
+    """Yield the names of modules that may be what an import has missed."""
+    for cause in _chain(error):
+        if isinstance(cause, ImportError) and cause.name:
+            yield cause.name
+            # "tasks" of "from shop import tasks"; Python 3.11 does not tell it.
+            if part := getattr(cause, "name_from", None):
+                yield f"{cause.name}.{part}"
+
+
+def _is_there(module: str) -> bool:
+    importlib.invalidate_caches()
+    try:
+        return find_spec(module) is not None
+    except Exception:  # the package that it is in may be as broken
+        return False
