@@ -3,6 +3,7 @@
 from django_leasequeue.concurrency import Concurrency
 from django_leasequeue.dedup import Dedup
 from django_leasequeue.exceptions import Cancel, Discard, Retry, Snooze
+from django_leasequeue.tasks.after import Group, chain
 from django_leasequeue.tasks.decorator import Task, task
 from django_leasequeue.tasks.job_spec import JobSpec, dispatched_by
 from django_leasequeue.tasks.recurrence import cron, every
@@ -13,10 +14,12 @@ __all__ = [
     "Concurrency",
     "Dedup",
     "Discard",
+    "Group",
     "JobSpec",
     "Retry",
     "Snooze",
     "Task",
+    "chain",
     "cron",
     "dispatched_by",
     "every",

@@ -114,7 +114,8 @@ class JobFailed(NoResult):
 class JobWasCancelled(NoResult):
     """The awaited job was cancelled. Not JobCancelled, which would cancel the job that waits.
 
-    `reason`: what its own task said if that has cancelled it, "expired" if it expired, else "".
+    `reason`: what its own task said if that has cancelled it, "expired" if it expired, which job
+    before it did not succeed if it is a follower, else "".
     """
 
     def __init__(self, job_id: int, reason: str = "") -> None:

@@ -21,7 +21,12 @@ from django_leasequeue.clock import local_time, span, with_isoformat
 from django_leasequeue.conf import conf
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import changes
-from django_leasequeue.jobs.causes import first_line, in_short, last_error
+from django_leasequeue.jobs.causes import (
+    cancelled_after,
+    first_line,
+    in_short,
+    last_error,
+)
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import job_spec
 from django_leasequeue.tasks.errors import clean_text
@@ -51,6 +56,7 @@ class Kind(StrEnum):
     WORKER_LOST = "worker_lost"
     RELEASED = "released"
     MADE_DUE = "made_due"
+    UNBLOCKED = "unblocked"
     CHANGED = "changed"
     RETRIED = "retried"
     RERUN_ASKED = "rerun_asked"
@@ -65,7 +71,7 @@ class Kind(StrEnum):
 
 
 # The order of events that have the same time; kinds that are not named come in between.
-_FIRST = (Kind.DISPATCHED, Kind.SUPPRESSED, Kind.DUE, Kind.CLAIMED)
+_FIRST = (Kind.DISPATCHED, Kind.SUPPRESSED, Kind.DUE, Kind.UNBLOCKED, Kind.CLAIMED)
 _LAST = (Kind.SUCCEEDED, Kind.FAILED, Kind.CANCELLED, Kind.LEASE_ENDS)
 
 
@@ -252,6 +258,10 @@ def by_hand(job: Any) -> Iterator[Event]:
             yield Event(at, Kind.RELEASED, _released(data), data=data)
         elif kind == changes.EXPIRED:
             yield _expired(at)
+        elif kind == changes.UNBLOCKED:
+            yield Event(at, Kind.UNBLOCKED, _("The jobs that it follows have ended."))
+        elif kind == changes.CANCELLED and "predecessor" in data:
+            yield Event(at, Kind.CANCELLED, cancelled_after(data), data=data)
         elif kind in _words():
             plain, with_name = _words()[kind]
             words = {"by": data.get("by"), "was": _former(job, data.get("was"))}

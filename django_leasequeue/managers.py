@@ -36,7 +36,9 @@ from django_leasequeue.jobs.wait import Wait, have_ended
 from django_leasequeue.outcomes import Outcome
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.after import prepare_followers
 from django_leasequeue.tasks.job_spec import (
+    After,
     DispatchKeywords,
     JobSpec,
     TaskLike,
@@ -151,6 +153,8 @@ class JobQuerySet(VerbQuerySet["Job"]):
         meta: Mapping[str, Any] | None = None,
         dedup: str | Dedup | None = None,
         after_group: str | None = None,
+        after: After = None,
+        even_if_failed: bool | None = None,
         concurrency: str | Concurrency | None = None,
         timeout: Timeout = INHERIT,
         expires: Expires = INHERIT,
@@ -168,6 +172,9 @@ class JobQuerySet(VerbQuerySet["Job"]):
         `timeout`: seconds or a timedelta that a run may take. `expires`: seconds or a timedelta
         from now, or an aware datetime; a job that has not started by then is cancelled. Both are
         the task's if left out, and None switches them off.
+
+        `after`: a job, a Group, or a list of these. The job starts once they have succeeded. If one
+        has not, it is cancelled, unless `even_if_failed`. Raises JobGone if one has no row.
 
         Returns (job, outcome). Raises TypeError or ValueError for arguments that don't fit,
         UnknownTask, UndiscoverableTask, DedupConflict if another task's job holds the id,
@@ -189,13 +196,19 @@ class JobQuerySet(VerbQuerySet["Job"]):
             concurrency,
             timeout=timeout,
             expires=expires,
+            after=after,
+            even_if_failed=even_if_failed,
         )
         prepared = prepare_job(spec)
         rows = self._rows()
+        if after is not None:
+            prepare_followers([spec], [prepared], rows.db)
         with db.saying_what_to_migrate(rows):
             dispatch = Dispatch(*jobs.dispatch.dispatch(rows, prepared))
             if after_group is not None and dispatch.added:
                 groups.start_on_commit(rows)
+            if prepared.follows is not None and dispatch.added:
+                groups.start_on_commit(rows, waiting=[dispatch.job.pk])
         if dispatch.added:
             dispatched([dispatch.job], rows.db)
         return dispatch
@@ -222,8 +235,9 @@ class JobQuerySet(VerbQuerySet["Job"]):
         `specs`: JobSpec objects, or what `task.spec(...)` makes. Returns one Dispatch a spec,
         in order. Raises what dispatch() raises, naming the spec, before anything is written.
         """
-        prepared = []
+        listed, prepared = [], []
         for number, spec in enumerate(specs):
+            listed.append(spec)
             try:
                 prepared.append(prepare_job(spec))
             except Exception as error:
@@ -232,10 +246,12 @@ class JobQuerySet(VerbQuerySet["Job"]):
                 )
                 raise
         rows = self._rows()
+        if any(spec.after is not None for spec in listed):
+            prepare_followers(listed, prepared, rows.db)
         with db.saying_what_to_migrate(rows):
             done = jobs.dispatch.dispatch_many(rows, prepared)
-            if any(one.after_group is not None for one in prepared):
-                groups.start_on_commit(rows)
+            if any(one.after_group or one.follows for one in prepared):
+                groups.start_on_commit(rows, waiting=[job.pk for job, _ in done])
         dispatches = list(map(Dispatch._make, done))
         dispatched((one.job for one in dispatches if one.added), rows.db)
         return dispatches
@@ -257,7 +273,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         rows, ids = self._chosen()
         done = jobs.cancel.cancel(rows, ids)
         if done.cancelled:
-            groups.start_on_commit(rows)
+            groups.start_on_commit(rows, ended=done.cancelled)
         return done
 
     @queryset_only
@@ -277,7 +293,12 @@ class JobQuerySet(VerbQuerySet["Job"]):
         locked until that ends, and a rollback undoes the retry. Raises the database's error
         if passing trouble does not pass within 10 s.
         """
-        return jobs.retry.retry(*self._chosen_after_expiry())
+        rows, ids = self._chosen_after_expiry()
+        followers: set[int] = set()
+        done = jobs.retry.retry(rows, ids, followers)
+        if followers:
+            groups.start_on_commit(rows, waiting=followers)
+        return done
 
     @queryset_only
     async def aretry(self) -> RetryResult:
@@ -356,7 +377,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         rows, ids = self._chosen()
         done = lease.force_release(rows, ids, claims)
         if done.cancelled:
-            groups.start_on_commit(rows)
+            groups.start_on_commit(rows, ended=done.cancelled)
         return done
 
     @queryset_only
@@ -378,7 +399,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         rows, ids = self._chosen()
         done = jobs.remove.remove(rows, ids)
         if done.removed:
-            groups.start_on_commit(rows)
+            groups.start_on_commit(rows, ended=done.removed)
         return done
 
     @queryset_only

@@ -22,6 +22,8 @@ class Status(models.TextChoices):
 # Values of the column `blocked` of a pending job: no slot of its concurrency key is free; the
 # group that it waits for is not done. 0 is neither.
 AWAITS_SLOT, AWAITS_GROUP = 1, 2
+# The jobs that it follows have not all succeeded yet.
+AWAITS_JOBS = 3
 
 FINAL = frozenset({Status.SUCCEEDED, Status.FAILED, Status.CANCELLED})
 

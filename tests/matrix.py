@@ -66,6 +66,7 @@ STATEMENTS = _files(
     "expiry",
     "fields",
     "lease_force",
+    "followers",
     "groups",
     "migrations",
     "models",

@@ -25,8 +25,15 @@ from django_leasequeue.clock import local_time, span
 from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import has_expired, holds, with_window
 from django_leasequeue.history import LONGEST_RESULT
+from django_leasequeue.jobs import dependencies
 from django_leasequeue.models import GroupWait, Job, Step
-from django_leasequeue.states import AWAITS_GROUP, AWAITS_SLOT, FINAL, Status
+from django_leasequeue.states import (
+    AWAITS_GROUP,
+    AWAITS_JOBS,
+    AWAITS_SLOT,
+    FINAL,
+    Status,
+)
 from django_leasequeue.tasks import job_spec
 from django_leasequeue.tasks.errors import clean_text
 
@@ -83,6 +90,10 @@ def _waiting(job: JobRow, now: datetime) -> Any:
         text = _("due in %(span)s") % {"span": _between(now, due)}
     elif job.blocked == AWAITS_SLOT:
         text = _("waits for a slot, due for %(span)s") % {"span": _between(due, now)}
+    elif job.blocked == AWAITS_JOBS:
+        text = _("waits for other jobs, due for %(span)s") % {
+            "span": _between(due, now)
+        }
     elif job.blocked == AWAITS_GROUP:
         text = _("waits for a group, due for %(span)s") % {"span": _between(due, now)}
     else:
@@ -117,6 +128,7 @@ def related_jobs(job: Job, site: str) -> str:
     `site`: the admin's name. Each kind costs a small query.
     """
     found = [*_parent(job, site), *_schedule(job, site), *_group(job, site)]
+    found += _dependencies(job, site)
     found += _of_its_key(job, site)
     lines = format_html_join("", "<li>{}: {}</li>", found)
     return format_html('<ul class="leasequeue-neighbours">{}</ul>', lines)
@@ -160,11 +172,30 @@ def _group(job: Job, site: str) -> Iterator[tuple[str, Any]]:
             "counts": counts,
         }
     group = _list(site, "job", job.group, group=job.group)
-    yield _("group"), format_html("{} ({})", group, counts)
+    page = _group_page(site, job.group, _("progress"))
+    yield _("group"), format_html("{} ({}) · {}", group, counts, page)
     waits = GroupWait.objects.using(job._state.db).filter(group=job.group)
     waiting = list(waits.order_by("job").values_list("job", flat=True)[: NAMED + 1])
     if waiting:
         yield _("wait for this group"), _jobs(waiting, site)
+
+
+def _group_page(site: str, label: str, text: str) -> str:
+    url = reverse(f"{site}:leasequeue_group")
+    return display.link(f"{url}?{urlencode({'label': label})}", text)
+
+
+def _dependencies(job: Job, site: str) -> Iterator[tuple[str, Any]]:
+    if not getattr(job, "has_dependencies", False):
+        return
+    rows = Job.objects.using(job._state.db)
+    named = dependencies.named_by(rows, job.pk, COUNTED)
+    if ids := [one for one in named if isinstance(one, int)]:
+        yield _("follows"), _jobs(ids, site)
+    for label in [one for one in named if isinstance(one, str)][:NAMED]:
+        yield _("follows the group"), _group_page(site, label, label)
+    if followers := dependencies.followers_of(rows, job.pk, None, NAMED + 1):
+        yield _("followed by"), _jobs(followers, site)
 
 
 def _of_its_key(job: Job, site: str) -> Iterator[tuple[str, Any]]:

@@ -6,7 +6,7 @@ from typing import Any
 from django.contrib import admin
 from django.contrib.admin.views.main import ChangeList
 from django.core.paginator import Paginator
-from django.db.models import QuerySet
+from django.db.models import Exists, OuterRef, Q, QuerySet
 from django.http import HttpRequest
 from django.utils.text import format_lazy
 from django.utils.translation import gettext_lazy as _
@@ -17,6 +17,7 @@ from django_leasequeue.admin import display, job_page, job_search
 from django_leasequeue.admin.base import JobRow, may
 from django_leasequeue.admin.dashboard import DashboardAdmin
 from django_leasequeue.admin.display import group
+from django_leasequeue.admin.group_page import GroupPageAdmin
 from django_leasequeue.admin.job_actions import ActingAdmin
 from django_leasequeue.admin.job_filters import (
     NEXT,
@@ -35,6 +36,7 @@ from django_leasequeue.admin.job_page import (
     timeline,
     timing,
 )
+from django_leasequeue.jobs import dependencies
 from django_leasequeue.models import Job
 
 STATE = display.column(Job, "status", display.badge)
@@ -97,7 +99,7 @@ ARGS = display.of_row(Job, "args", arguments)
 TIMEOUT = display.of_row(Job, "timeout", time_limit)
 
 
-class JobAdmin(DashboardAdmin, ActingAdmin):
+class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
     """Jobs to look at, and to act on by the actions of ActingAdmin, never by Django's forms."""
 
     list_display = (
@@ -189,6 +191,16 @@ class JobAdmin(DashboardAdmin, ActingAdmin):
         """Whether the user may see what jobs were given and have yielded."""
         return may(request, "leasequeue.view_job_arguments")
 
+    def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
+        """Return the jobs; for a job's page, with whether it follows or is followed."""
+        rows = super().get_queryset(request)
+        match = request.resolver_match
+        if match is None or match.url_name != "leasequeue_job_change":
+            return rows
+        followed = dependencies.table(rows).filter(predecessor_id=OuterRef("pk"))
+        linked = Q(dependencies.is_follower(rows)) | Q(Exists(followed))
+        return rows.annotate(has_dependencies=linked)
+
     def get_object(
         self, request: HttpRequest, object_id: str, from_field: str | None = None
     ) -> JobRow | None:
@@ -207,6 +219,8 @@ class JobAdmin(DashboardAdmin, ActingAdmin):
         if display.named(obj) is not None:
             # The page shows all arguments by name, in the field "args".
             optional = {**OPTIONAL, "kwargs": ()}
+        if getattr(obj, "has_dependencies", False):
+            optional = {**optional, "neighbours": ("id",)}
         return [
             (title, options)
             for title, options in display.without_empty(obj, groups, optional)

@@ -110,7 +110,8 @@ class LeaseQueueBackend(BaseTaskBackend):
         self.validate_task(task)
         values, kwargs = _plain_arguments(task, list(args), kwargs)
         wanted: dict[str, Any] = {
-            name: getattr(task, name, None) for name in ("group", "after_group", "meta")
+            name: getattr(task, name, None)
+            for name in ("group", "after_group", "after", "even_if_failed", "meta")
         }
         wanted |= getattr(task, "job_limits", None) or {}
         attempts = getattr(task, "max_attempts", None)
@@ -139,7 +140,7 @@ class LeaseQueueBackend(BaseTaskBackend):
         # With the setting IMMEDIATE it has been run by now.
         result = (
             results.of_row(job, self.alias)
-            if job.claims
+            if job.claims or job.is_final
             else results.of_new(job, task, self.alias)
         )
         task_enqueued.send(type(self), task_result=result)

@@ -21,7 +21,15 @@ from django_leasequeue.tasks.job_spec import when_expired
 from django_leasequeue.tasks.options import TaskAdapter, TaskOptions
 
 # Options of a single job, which using() may change.
-OF_JOBS = ("max_attempts", "dedup", "group", "after_group", "meta")
+OF_JOBS = (
+    "max_attempts",
+    "dedup",
+    "group",
+    "after_group",
+    "after",
+    "even_if_failed",
+    "meta",
+)
 # Options of the task that using() may override for a single job. None switches them off.
 LIMITS = ("timeout", "expires")
 
@@ -48,6 +56,8 @@ class LeaseTask(Task):  # type: ignore[type-arg]
     dedup: Any = _option()
     group: str | None = _option()
     after_group: str | None = _option()
+    after: Any = _option()
+    even_if_failed: bool | None = _option()
     meta: dict[str, Any] | None = _option()
     max_recoveries: int | None = _option()
     backoff: Any = _option()
@@ -83,7 +93,14 @@ class LeaseTask(Task):  # type: ignore[type-arg]
 
         Raises TypeError if using() was given what has to be passed to dispatch() itself.
         """
-        for name in ("run_after", "group", "after_group", "meta"):
+        for name in (
+            "run_after",
+            "group",
+            "after_group",
+            "after",
+            "even_if_failed",
+            "meta",
+        ):
             if getattr(self, name) is not None:
                 instead = "run_at" if name == "run_after" else name
                 raise TypeError(

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from django_leasequeue.clock import Expires, Timeout
     from django_leasequeue.dedup import Dedup
-    from django_leasequeue.tasks.job_spec import DjangoKeywords
+    from django_leasequeue.tasks.job_spec import After, DjangoKeywords
     from django_leasequeue.tasks.options import TaskOptions
 
     P = ParamSpec("P")
@@ -41,6 +41,8 @@ if TYPE_CHECKING:
             dedup: str | Dedup | Callable[..., str | Dedup | None] | None = None,
             group: str | None = None,
             after_group: str | None = None,
+            after: After = None,
+            even_if_failed: bool | None = None,
             max_attempts: int | None = None,
             meta: Mapping[str, Any] | None = None,
             timeout: Timeout = ...,

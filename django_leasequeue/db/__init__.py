@@ -5,6 +5,7 @@ hardly ever name a vendor, and never an error number.
 """
 
 from django_leasequeue.db.bounded_reads import (
+    awaited_groups,
     bounded_counts,
     finished_kinds,
     first_keys,
@@ -17,6 +18,7 @@ from django_leasequeue.db.deletes import (
     keys_go_freely,
     others_see_deletes,
     remove,
+    without_dependencies,
 )
 from django_leasequeue.db.errors import (
     comes_of_outage,

@@ -5,7 +5,7 @@ the rows, and signals may have receivers. Then Django deletes them as QuerySet.d
 otherwise it is one statement.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import (
     AbstractContextManager,
     ExitStack,
@@ -18,12 +18,14 @@ from typing import Any, cast
 
 from django.db import Error, IntegrityError, transaction
 from django.db.models import (
+    BooleanField,
     Exists,
     Model,
     OuterRef,
     Q,
     QuerySet,
 )
+from django.db.models.expressions import RawSQL
 from django.db.models.signals import post_delete, pre_delete
 
 from django_leasequeue.db.errors import (
@@ -43,10 +45,11 @@ from django_leasequeue.db.transactions import bounded_transaction
 # Seconds to wait for a lock on a row's index entries and on rows of other models that point at it.
 # A row for which that is not enough is left.
 _BRIEFLY = 1
+Keep = Callable[[list[int]], set[int]] | None
 
 
 def remove(
-    rows: QuerySet[Any], ids: list[int], condition: Q, seconds: float
+    rows: QuerySet[Any], ids: list[int], condition: Q, seconds: float, keep: Keep = None
 ) -> set[int]:
     """Delete those rows of these ids that meet the condition; return their ids.
 
@@ -54,9 +57,11 @@ def remove(
     locked, or that other models protect, are left. Other models' rows go as their on_delete
     says, and signals are sent if they have receivers, as QuerySet.delete() does it. After a
     deadlock and the like, a transaction runs again, for `seconds` at the most.
+
+    `keep`: called with the ids of the rows once they are locked; returns those that have to stay.
     """
     try:
-        step = partial(_remove, rows, ids, condition)
+        step = partial(_remove, rows, ids, condition, keep)
         return retry_if(_is_soon_over, rows.db, seconds, step)
     except IntegrityError:
         pass  # ProtectedError and RestrictedError among them
@@ -67,8 +72,8 @@ def remove(
     if len(ids) == 1:
         return set()
     half = len(ids) // 2
-    return remove(rows, ids[:half], condition, seconds) | remove(
-        rows, ids[half:], condition, seconds
+    return remove(rows, ids[:half], condition, seconds, keep) | remove(
+        rows, ids[half:], condition, seconds, keep
     )
 
 
@@ -76,7 +81,7 @@ def _is_soon_over(error: BaseException, connection: Any) -> bool:
     return is_transient(error, connection) and not is_lock_wait(error, connection)
 
 
-def _remove(rows: QuerySet[Any], ids: list[int], condition: Q) -> set[int]:
+def _remove(rows: QuerySet[Any], ids: list[int], condition: Q, keep: Keep) -> set[int]:
     with (
         _brief_session(rows.db),
         write_transaction(rows),
@@ -85,6 +90,8 @@ def _remove(rows: QuerySet[Any], ids: list[int], condition: Q) -> set[int]:
         met = rows.filter(without_index(condition, using=rows.db))
         found = met.filter(pk__in=ids).order_by("pk")
         free = lock_available(found.values_list("pk", flat=True))
+        if free and keep is not None:
+            free = sorted(set(free) - keep(free))
         going = met.filter(pk__in=free)
         if not free:
             return set()
@@ -117,9 +124,35 @@ def delete(rows: QuerySet[Any]) -> int:
         return rows._raw_delete(rows.db)
 
 
-def delete_leftovers(rows: QuerySet[Any], ids: Iterable[int]) -> None:
-    """Delete what belonged to rows of these ids, in this app's other tables."""
+def without_dependencies(rows: QuerySet[Any]) -> QuerySet[Any]:
+    """Return the jobs that follow nothing and that no job follows, for delete().
+
+    In a DELETE, InnoDB locks what a subquery reads. So each is one look-up in a forced index.
+    """
+    connection = transaction.get_connection(rows.db)
+    group = connection.ops.quote_name("group")
+    parts = []
+    for index, theirs, own in (
+        ("leasequeue_follower", "job_id", "id"),
+        ("leasequeue_followed_job", "predecessor_id", "id"),
+        ("leasequeue_followed_group", group, group),
+    ):
+        hint = f"FORCE INDEX ({index})" if connection.vendor == "mysql" else ""
+        parts.append(
+            f"(leasequeue_job.{own} IS NULL OR (SELECT 1 FROM leasequeue_dependency d {hint} "
+            f"WHERE d.{theirs} = leasequeue_job.{own} LIMIT 1) IS NULL)"
+        )
+    return rows.filter(RawSQL(" AND ".join(parts), [], BooleanField()))
+
+
+def delete_leftovers(rows: QuerySet[Any], ids: Iterable[int], but: str = "") -> None:
+    """Delete what belonged to rows of these ids, in this app's other tables.
+
+    `but`: the name of a model that is known to have no such rows.
+    """
     for theirs, column, index in _belongings(rows):
+        if theirs.model.__name__ == but:
+            continue
         gone = ~Exists(rows.model._base_manager.filter(pk=OuterRef(column)))
         left = theirs.filter(gone, **{f"{column}__in": sorted(ids)})
         with force_index(theirs, index):

@@ -62,6 +62,7 @@ class Kind(StrEnum):
     TASK_MISSING = "task_missing"
     BLOCKED = "blocked"
     AWAITS_GROUP = "awaits_group"
+    AWAITS_JOBS = "awaits_jobs"
     RUNS_ALONE = "runs_alone"
     BEHIND = "behind"
     NEXT = "next"
@@ -157,6 +158,8 @@ def causes_of_ended(seen: JobView) -> list[Cause]:
             return [_failed(row, data, words)]
     asked, reason = row["cancel_requested_at"], changes.reason_of_task(row["events"])
     data["requested_at"] = asked
+    if failure := changes.failure_before(row["events"]):
+        return [Cause(Kind.CANCELLED, cancelled_after(failure), data | failure)]
     if reason is not None:
         data["reason"] = reason
         sentence = _("Its own task cancelled it, at %(at)s.")
@@ -177,6 +180,22 @@ def causes_of_ended(seen: JobView) -> list[Cause]:
         words["asked"] = local_time(asked)
         sentence = _("It was cancelled at %(at)s; that was asked for at %(asked)s.")
     return [Cause(Kind.CANCELLED, sentence % words, data)]
+
+
+def cancelled_after(failure: dict[str, Any]) -> str:
+    """Return the sentence about a cancelled follower. `failure`: see changes.failure_before()."""
+    match failure.get("status"):
+        case Status.FAILED:
+            sentence = _("Cancelled because job %(job)s, which it follows, has failed.")
+        case Status.CANCELLED:
+            sentence = _(
+                "Cancelled because job %(job)s, which it follows, was cancelled."
+            )
+        case _:
+            sentence = _(
+                "Cancelled because job %(job)s, which it follows, was removed."
+            )
+    return sentence % {"job": failure.get("job")}
 
 
 def _failed(row: dict[str, Any], data: dict[str, Any], words: dict[str, Any]) -> Cause:

@@ -385,6 +385,8 @@ SUPERSEDED = "superseded"
 EXPIRED = "expired"
 RETRIED = "retried"
 MADE_DUE = "made_due"
+# The jobs that it follows have ended, so it may start.
+UNBLOCKED = "unblocked"
 # With what it was before, by column, as `was`.
 CHANGED = "changed"
 # Given back unfinished by its worker; the values after it say why.
@@ -462,9 +464,25 @@ def ended_by_expiry(events: Any) -> bool:
     return any(entry["kind"] == EXPIRED for entry in read(events)[-1:])
 
 
+def failure_before(events: Any) -> dict[str, Any] | None:
+    """Return whose failure has cancelled a follower; None if something else has ended it.
+
+    "job" and "status" are of the job that did not succeed. "predecessor" is the one that this job
+    followed: the same, or a job further down the chain.
+    """
+    last = (read(events) or [{}])[-1]
+    if last.get("kind") != CANCELLED or "predecessor" not in last:
+        return None
+    return {name: last.get(name) for name in ("job", "status", "predecessor")}
+
+
 def reason_of_cancel(events: Any) -> str | None:
-    """Return the reason that callers get who want the result of a cancelled job, if it has one."""
-    return EXPIRED if ended_by_expiry(events) else reason_of_task(events)
+    """Return why a job was cancelled, for an exception's message; None if no reason is kept."""
+    failure = failure_before(events)
+    if failure is None:
+        return EXPIRED if ended_by_expiry(events) else reason_of_task(events)
+    verb = "has" if failure["status"] == Status.FAILED else "was"
+    return f"it follows job {failure['job']}, which {verb} {failure['status']}"
 
 
 def without_data(events: Any, hidden: str) -> Any:

@@ -10,7 +10,7 @@ the index entry: a locking read through the dedup index locks them the other way
 deadlocks on InnoDB.
 """
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, TypeVar
@@ -23,7 +23,7 @@ from django_leasequeue import clock, db, dedup
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import DedupConflict, DispatchConflict
-from django_leasequeue.jobs import duplicates
+from django_leasequeue.jobs import dependencies, duplicates
 from django_leasequeue.jobs.insert import (
     cancel_older,
     insert,
@@ -31,7 +31,8 @@ from django_leasequeue.jobs.insert import (
     store_expiries,
     store_group_waits,
 )
-from django_leasequeue.tasks.job_spec import PreparedJob
+from django_leasequeue.states import AWAITS_JOBS
+from django_leasequeue.tasks.job_spec import Place, PreparedJob
 
 # Seconds that a dispatch may take to be decided. A lost race is decided within milliseconds;
 # this bounds a storm of rivals and one that does not commit, below the 30 s that web servers
@@ -58,7 +59,7 @@ def dispatch(rows: QuerySet[Any], wanted: PreparedJob) -> tuple[Any, DispatchOut
     Raises DedupConflict or DispatchConflict, and IntegrityError for a violation of anything
     but the dedup constraint, such as a sequence that a restore left behind.
     """
-    if wanted.after_group is not None or wanted.supersedes:
+    if wanted.after_group is not None or wanted.follows or wanted.supersedes:
         # The row of its wait is written, and older jobs are cancelled, in the same transaction.
         return dispatch_many(rows, [wanted])[0]
     if wanted.expires is not None:
@@ -162,6 +163,8 @@ def _insert_all(
         jobs = insert_many(rows, wanted, [0] * len(wanted))
         store_group_waits(rows, wanted, jobs)
         store_expiries(rows, wanted, jobs)
+        if any(one.follows for one in wanted):
+            dependencies.store(rows, wanted, jobs, range(len(jobs)))
         cancel_older(rows, wanted, jobs)
     return [(job, DispatchOutcome.ADDED) for job in jobs]
 
@@ -175,6 +178,7 @@ def _pass_many(
     # In a transaction that the caller manages by hand, Django has no on_commit().
     by_hand = inside and not connection.in_atomic_block
     keys = positions_by_id(wanted)
+    followed = _followed_ids(wanted)
     with db.bounded_transaction(rows.db, _left(deadline)):
         db.take_write_lock(rows)
         fresh = not inside or (not hidden and db.reads_are_fresh(connection))
@@ -186,6 +190,7 @@ def _pass_many(
             for key, owner in known.items()
             if not fresh
             or by_hand
+            or key in followed
             or needs_lock(owner, [wanted[place] for place in keys[key]], inside)
         }
         locked = lock(rows, to_lock, fresh)
@@ -212,8 +217,18 @@ def _pass_many(
                         store_expiries(rows, [wanted[place]], [owner])
                 else:
                     duplicates.write_on_commit(rows, owner, answer)
+        if any(one.follows for one in wanted):
+            jobs = [done[place][0] for place in range(len(wanted))]
+            new = [place for place in done if done[place][1] is DispatchOutcome.ADDED]
+            dependencies.store(rows, wanted, jobs, new)
         duplicates.count_many(rows, skipped, locked={one.pk for one in locked.values()})
     return [done[place] for place in range(len(wanted))]
+
+
+def _followed_ids(wanted: list[PreparedJob]) -> set[Key | None]:
+    """Return the dedup ids of the jobs that others of the batch follow: their holders must stay."""
+    named = (one for job in wanted if job.follows for one in job.follows.predecessors)
+    return {wanted[one.number].key for one in named if isinstance(one, Place)}
 
 
 def _insert_new(
@@ -427,11 +442,18 @@ def dispatched(jobs: Iterable[Any], using: str) -> None:
 
 
 def _run(jobs: list[Any], using: str) -> None:
-    for job in jobs:
+    left = deque(jobs)
+    while left:
+        job = left.popleft()
         ended = None if run_now is None else run_now(job.pk, using)
-        if ended is None:
+        # A follower may have been run or cancelled since its dispatch.
+        if ended is None and job.blocked != AWAITS_JOBS:
             continue
         try:
             job.refresh_from_db(using=using)
         except ObjectDoesNotExist:
-            job.status = ended  # removed at once
+            job.status = ended or job.status  # removed at once
+        if ended is not None:
+            rows = QuerySet[Any](type(job), using=using)
+            ids = dependencies.followers_of(rows, job.pk, job.group)
+            left += db.with_ids(rows, ids).exclude(blocked=AWAITS_JOBS).order_by("pk")

@@ -5,16 +5,26 @@ which no job waits is to cost nothing. Instead, a process that has ended jobs lo
 commit, and so does a caller that made a job wait: of two that miss each other, the later look
 sees both. Workers also look every few seconds, for jobs that ended in other ways, or by a
 process that died before its look.
+
+The same look checks jobs that were dispatched with `after`: see followers.py.
 """
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
+from datetime import datetime
 from functools import partial
+from math import inf
 from typing import Any, NamedTuple
 
-from django.db.models import QuerySet
+from django.db.models import Count, Max, Min, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.states import AWAITS_GROUP, Status
+from django_leasequeue.dedup import check_text
+from django_leasequeue.jobs import dependencies, followers
+from django_leasequeue.jobs.dependencies import FOLLOWERS, UNFINISHED, waits
+from django_leasequeue.jobs.followers import Backlog
+from django_leasequeue.states import AWAITS_GROUP, FINAL, Status
+from django_leasequeue.tasks.job_spec import LONGEST_GROUP
 
 # Groups in one look; the next look goes on from there.
 GROUPS = 500
@@ -22,7 +32,10 @@ GROUPS = 500
 ROWS = 500
 # Seconds for which each statement or transaction is repeated through passing trouble.
 RERUN_FOR = 5.0
-_UNFINISHED = [Status.PENDING, Status.RUNNING]
+# Seconds that a caller spends on followers after its commit; workers find the rest.
+CALLER_SECONDS = 1.0
+# Followers that the summary of a group names.
+MOST_FOLLOWERS = 100
 
 
 class GroupCheck(NamedTuple):
@@ -43,37 +56,56 @@ class GroupState:
     unfinished: dict[str, int] = field(default_factory=dict)
     # The last group of the previous look; "" to begin with the first group.
     last: str = ""
+    # What is to be checked of followers, and for how many seconds a look does that.
+    backlog: Backlog = field(default_factory=Backlog)
+    seconds: float = inf
+    # Whether the last look found that followers wait.
+    has_followers: bool = False
 
 
 def start(rows: QuerySet[Any], seen: GroupState | None = None) -> GroupCheck:
     """Let jobs start whose group is done; a group without jobs is done, too.
 
     Several processes may look at once: each job is started once. Raises the database's error.
+    Without `seen` all followers are checked, else those of its backlog.
     """
-    seen = GroupState() if seen is None else seen
+    seen = GroupState(backlog=Backlog(sweep_after=0)) if seen is None else seen
     groups = db.retry_transient(rows.db, RERUN_FOR, _groups, rows, seen)
+    # Followers first: one that is cancelled may be the last job of a group.
+    started = waiting = 0
+    if seen.has_followers:
+        started = followers.check(rows, seen.backlog, seen.seconds)
+    else:
+        seen.backlog = Backlog()
     if not groups:
-        return GroupCheck(0, others_wait=False)
+        return GroupCheck(started, others_wait=seen.has_followers)
     alive = db.retry_transient(
         rows.db, RERUN_FOR, _unfinished_among, rows, seen.unfinished
     )
-    started = waiting = 0
     for group in groups:
         if seen.unfinished.get(group) not in alive:
             started += _start(rows, group, seen)
         waiting += group in seen.unfinished
-    return GroupCheck(started, waiting > 0 or bool(seen.last))
+    return GroupCheck(started, waiting > 0 or bool(seen.last) or seen.has_followers)
 
 
-def start_on_commit(rows: QuerySet[Any]) -> None:
-    """Call start() after the commit of the caller's transaction; else a worker's look does it."""
-    db.on_commit(partial(start, rows), using=rows.db)
+def start_on_commit(
+    rows: QuerySet[Any], *, ended: Iterable[int] = (), waiting: Iterable[int] = ()
+) -> None:
+    """Call start() after the commit of the caller's transaction; else a worker's look does it.
+
+    `ended`: jobs that the caller has cancelled or removed. `waiting`: followers that it has added.
+    """
+    backlog = Backlog(ended=set(ended), followers={*waiting, *ended})
+    seen = GroupState(backlog=backlog, seconds=CALLER_SECONDS)
+    db.on_commit(partial(start, rows, seen), using=rows.db)
 
 
 def _groups(rows: QuerySet[Any], seen: GroupState) -> list[str]:
     """Return the next groups for which jobs wait; forget groups for which none does."""
-    waits = _waits(rows).filter(group__gt=seen.last).order_by("group")
-    groups = list(waits.values_list("group", flat=True).distinct()[:GROUPS])
+    groups = db.awaited_groups(rows.db, seen.last, GROUPS)
+    seen.has_followers = FOLLOWERS in groups
+    groups = [group for group in groups if group != FOLLOWERS]
     if not seen.last and len(groups) < GROUPS:
         seen.unfinished = {
             group: pk for group, pk in seen.unfinished.items() if group in groups
@@ -85,7 +117,7 @@ def _groups(rows: QuerySet[Any], seen: GroupState) -> list[str]:
 def _unfinished_among(rows: QuerySet[Any], known: dict[str, int]) -> set[int]:
     if not known:
         return set()
-    asked = db.with_ids(rows, known.values(), status__in=_UNFINISHED)
+    asked = db.with_ids(rows, known.values(), status__in=UNFINISHED)
     return set(asked.order_by().values_list("pk", flat=True))
 
 
@@ -101,7 +133,7 @@ def _start(rows: QuerySet[Any], group: str, seen: GroupState) -> int:
 
 def _pass(rows: QuerySet[Any], group: str, seen: GroupState) -> tuple[int, bool]:
     seen.unfinished.pop(group, None)
-    mine = _waits(rows).filter(group=group).order_by("job_id")
+    mine = waits(rows).filter(group=group).order_by("job_id")
     # Read before the group is, so that jobs dispatched together with these are seen.
     ids = list(mine.values_list("pk", flat=True)[:ROWS])
     pk = _newest_unfinished(rows, group) if ids else None
@@ -114,7 +146,7 @@ def _pass(rows: QuerySet[Any], group: str, seen: GroupState) -> tuple[int, bool]
         locked = {pk for free, _ in parts for pk in free}
         over = locked | _gone(rows, set(ids) - locked)
         if over:
-            db.delete(_waits(rows).filter(pk__in=over))
+            db.delete(waits(rows).filter(pk__in=over))
     return sum(number for _, number in parts), len(ids) == ROWS and bool(locked)
 
 
@@ -141,10 +173,39 @@ def _gone(rows: QuerySet[Any], ids: set[int]) -> set[int]:
 
 def _newest_unfinished(rows: QuerySet[Any], group: str) -> int | None:
     # From the newest on, since these mostly end last.
-    found = rows.filter(group=group, status__in=_UNFINISHED).order_by("-pk")
+    found = rows.filter(group=group, status__in=UNFINISHED).order_by("-pk")
     return next(iter(found.values_list("pk", flat=True)[:1]), None)
 
 
-def _waits(rows: QuerySet[Any]) -> QuerySet[Any]:
-    relation = rows.model._meta.get_field("group_wait")
-    return relation.related_model._base_manager.using(rows.db)
+class Summary(NamedTuple):
+    """How far a group is. `followers`: id, task and status of the first jobs that come after it."""
+
+    counts: dict[str, int]
+    total: int
+    ended: int
+    first_dispatch: datetime | None
+    last_end: datetime | None
+    followers: list[tuple[int, str, str]]
+
+
+def summary(rows: QuerySet[Any], label: str) -> Summary:
+    """Count the jobs of a group, through its index. Raises ValueError for an impossible label."""
+    check_text("group", label, LONGEST_GROUP)
+    statuses = rows.filter(group=label).order_by().values_list("status")
+    with db.force_index(rows, "leasequeue_group"):
+        found = list(
+            statuses.annotate(Count("pk"), Min("created_at"), Max("finished_at"))
+        )
+    counts = dict.fromkeys(Status.values, 0) | {row[0]: row[1] for row in found}
+    ids = dependencies.followers_of(rows, None, label, MOST_FOLLOWERS)
+    waiting = waits(rows).filter(group=label).order_by("job_id")
+    ids += waiting.values_list("pk", flat=True)[:MOST_FOLLOWERS]
+    after = db.with_ids(rows, ids).order_by("pk").values_list("pk", "task", "status")
+    return Summary(
+        counts,
+        total=sum(counts.values()),
+        ended=sum(counts[status] for status in FINAL),
+        first_dispatch=min((row[2] for row in found), default=None),
+        last_end=max((row[3] for row in found if row[3]), default=None),
+        followers=list(after[:MOST_FOLLOWERS]),
+    )

@@ -17,7 +17,7 @@ from django_leasequeue import db
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.changes import SUPERSEDED, cancelled, event_by_user
-from django_leasequeue.states import AWAITS_GROUP, AWAITS_SLOT, Status
+from django_leasequeue.states import AWAITS_GROUP, AWAITS_JOBS, AWAITS_SLOT, Status
 from django_leasequeue.tasks.job_spec import PreparedJob
 
 # Rows and bytes of arguments for one INSERT. 4 MiB is a quarter of the smallest default
@@ -176,6 +176,8 @@ def _columns(wanted: PreparedJob, suppressed: int = 0) -> dict[str, Any]:
         columns |= wanted.made_by
     if wanted.after_group is not None:
         columns["blocked"] = AWAITS_GROUP
+    if wanted.follows is not None:
+        columns["blocked"] = AWAITS_JOBS
     if wanted.dispatched_by is not None:
         columns["dispatched_by"] = wanted.dispatched_by
     if wanted.timeout is not None:
@@ -263,7 +265,7 @@ def _cancel(rows: QuerySet[Any], newest: dict[str, int]) -> None:
     for key, pk in newest.items():
         waiting = rows.filter(
             status=Status.PENDING,
-            blocked__in=[0, AWAITS_SLOT, AWAITS_GROUP],
+            blocked__in=[0, AWAITS_SLOT, AWAITS_GROUP, AWAITS_JOBS],
             concurrency_key=key,
             id__lt=pk,
         )

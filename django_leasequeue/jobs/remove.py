@@ -3,13 +3,14 @@
 Finished jobs of one status, queue and task lie side by side in an index, oldest first. One rule
 is for all of them; here they are called a stretch. Prune removes the head of each stretch, up to
 a bound by age or by count, in small steps. A step reads rows without a lock, then deletes them
-by primary key in a short transaction, without those that are locked, that were retried or whose
-dedup window lasts. Several processes may prune at once.
+by primary key in a short transaction, without those that are locked, that were retried, whose
+dedup window lasts or that a follower needs. Several processes may prune at once.
 """
 
 from collections import Counter
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, NamedTuple
 
 from django.db.models import Q, QuerySet
@@ -18,6 +19,7 @@ from django_leasequeue import db
 from django_leasequeue.concurrency import slots
 from django_leasequeue.conf.settings import Rule, no_window_lasts
 from django_leasequeue.fields import NOW
+from django_leasequeue.jobs import dependencies
 from django_leasequeue.jobs.actions import RERUN_FOR, add, batches
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
@@ -115,6 +117,7 @@ def _count(rows: QuerySet[Any], stretch: _Stretch, bound: _Place) -> Iterator[in
     finished_at, pk = bound
     upto = Q(finished_at__lt=finished_at) | Q(finished_at=finished_at, pk__lte=pk)
     found = _in(rows, stretch).filter(upto, no_window_lasts(), rerun=False)
+    found = found.exclude(dependencies.is_needed(rows))
     with db.force_index(rows, _INDEX):
         yield found.filter(finished_at__lte=finished_at).count()
 
@@ -123,6 +126,7 @@ def _walk(rows: QuerySet[Any], stretch: _Stretch, bound: _Place) -> Iterator[int
     """Remove, step by step, the removable rows up to the bound; yield how many in each step."""
     # A job that was retried has another status, or has finished again since.
     condition = Q(status=stretch.status, finished_at__lte=bound[0], rerun=False)
+    needed = partial(dependencies.needed, rows)
     last: _Place | None = None
     while True:
         with db.force_index(rows, _INDEX):
@@ -130,7 +134,7 @@ def _walk(rows: QuerySet[Any], stretch: _Stretch, bound: _Place) -> Iterator[int
         step = [row for row in step if row[:2] <= bound]
         ids = sorted(pk for _, pk, is_free in step if is_free)
         free = condition & no_window_lasts()
-        yield len(db.remove(rows, ids, free, PRUNE_RERUN_FOR)) if ids else 0
+        yield len(db.remove(rows, ids, free, PRUNE_RERUN_FOR, needed)) if ids else 0
         if len(step) < PRUNE_ROWS:
             return
         last = step[-1][:2]
@@ -164,8 +168,8 @@ class RemoveResult(NamedTuple):
     """What became of the jobs, by id.
 
     `removed`: this call removed their rows. `running`: a worker has them. `in_window`: their
-    dedup window lasts. `busy`: another transaction has locked the row, or rows of another app
-    refer to it; ask again. `gone`: their rows were removed before.
+    dedup window lasts. `busy`: another transaction has locked the row, a follower needs it,
+    or rows of another app refer to it; ask again. `gone`: their rows were removed before.
     """
 
     removed: set[int]
@@ -184,6 +188,10 @@ def remove(rows: QuerySet[Any], ids: list[int]) -> RemoveResult:
     done = RemoveResult(set(), set(), set(), set(), set())
     for some in batches(ids):
         add(done, _remove(rows, some))
+    # The followers that needed a row may have been among the removed jobs.
+    for some in batches(done.busy if done.removed else ()):
+        done.busy.difference_update(some)
+        add(done, _remove(rows, some))
     return done
 
 
@@ -192,7 +200,7 @@ def _remove(rows: QuerySet[Any], ids: list[int]) -> RemoveResult:
     keyed = waiting.filter(concurrency_key__isnull=False).order_by()
     keys = dict(keyed.values_list("pk", "concurrency_key"))
     free = Q(status__in=_REMOVABLE) & no_window_lasts()
-    removed = db.remove(rows, ids, free, RERUN_FOR)
+    removed = db.remove(rows, ids, free, RERUN_FOR, partial(dependencies.needed, rows))
     # Other jobs of the key may have waited for these to try first.
     slots.freed_on_commit(rows, Counter(keys[pk] for pk in removed if pk in keys))
     others = set(ids) - removed

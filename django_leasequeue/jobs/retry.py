@@ -8,6 +8,7 @@ other, nor these for them.
 """
 
 from datetime import datetime
+from functools import partial
 from typing import Any, NamedTuple
 
 from django.db.models import QuerySet
@@ -15,7 +16,7 @@ from django.db.models import QuerySet
 from django_leasequeue import db, dedup
 from django_leasequeue.exceptions import RetryRefused
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs import changes, take_over
+from django_leasequeue.jobs import changes, dependencies, take_over
 from django_leasequeue.jobs.actions import RERUN_FOR, batches, in_batches
 from django_leasequeue.jobs.changes import new_round
 from django_leasequeue.jobs.take_over import Answer, Fate
@@ -59,21 +60,26 @@ class RetryResult(NamedTuple):
         raise RetryRefused(pk, why, holder)
 
 
-def retry(rows: QuerySet[Any], ids: list[int]) -> RetryResult:
+def retry(rows: QuerySet[Any], ids: list[int], followers: set[int]) -> RetryResult:
     """Start a new round of the finished jobs of these ids and return what became of each.
 
     Of several that want one dedup id, the one that still has it gets it, else the newest.
+    Jobs that follow others wait for them again; their ids are added to `followers`.
     """
     done = RetryResult(set(), {}, set(), set(), set())
     without_id: set[int] = set()
     for some in batches(ids):
-        retried, lost = db.retry_transient(rows.db, RERUN_FOR, _retry, rows, some)
+        retried, lost = db.retry_transient(
+            rows.db, RERUN_FOR, _retry, rows, some, followers
+        )
         done.retried.update(retried)
         without_id.update(lost)
         _explain(rows, set(some) - retried - lost, done)
     # Each in a transaction of its own, since it may wait for the dedup id.
     for pk in sorted(without_id, reverse=True):
-        match take_over.until_decided(rows, _retry_with_id, pk):
+        match take_over.until_decided(
+            rows, partial(_retry_with_id, followers=followers), pk
+        ):
             case Fate.DONE, _:
                 done.retried.add(pk)
             case Fate.CONFLICT, holder:
@@ -85,18 +91,29 @@ def retry(rows: QuerySet[Any], ids: list[int]) -> RetryResult:
     return done
 
 
-def _retry(rows: QuerySet[Any], ids: list[int]) -> tuple[set[int], set[int]]:
+def _retry(
+    rows: QuerySet[Any], ids: list[int], followers: set[int]
+) -> tuple[set[int], set[int]]:
     """Retry jobs that are finished and not locked; return them, and those that lost their id."""
     with db.write_transaction(rows):
         finished = db.with_ids(rows, ids, **_FINISHED).order_by("pk")
-        columns = ("pk", "dedup_id", "released_dedup_id", NOW)
+        columns = (
+            "pk",
+            "dedup_id",
+            "released_dedup_id",
+            dependencies.is_follower(rows),
+            NOW,
+        )
         found = db.lock_available(finished.values_list(*columns))
         lost = {
-            pk for pk, own, former, _ in found if own is None and former is not None
+            pk for pk, own, former, *_ in found if own is None and former is not None
         }
         free = {pk for pk, *_ in found} - lost
         if free:
             db.with_ids(rows, free, **_FINISHED).update(**_again(found[0][-1]))
+        waiting = free & {pk for pk, *_, follows, _ in found if follows}
+        dependencies.wait_again(rows, waiting)
+        followers.update(waiting)
     return free, lost
 
 
@@ -121,14 +138,20 @@ def _again(now: datetime) -> dict[str, Any]:
 # A job whose dedup id was taken over
 
 
-def _retry_with_id(rows: QuerySet[Any], pk: int) -> Answer:
+def _retry_with_id(rows: QuerySet[Any], pk: int, followers: set[int]) -> Answer:
     """Retry a job that has lost its dedup id if it can have it back; else return who has it."""
     mine = db.with_ids(rows, [pk], **_FINISHED)
-    columns = ("queue", "dedup_id", "released_dedup_id", NOW)
+    columns = (
+        "queue",
+        "dedup_id",
+        "released_dedup_id",
+        dependencies.is_follower(rows),
+        NOW,
+    )
     locked = db.lock_available(mine.values_list(*columns))
     if not locked:
         return Fate.UNFIT, None
-    queue, own, former, now = locked[0]
+    queue, own, former, follows, now = locked[0]
     regained: dict[str, Any] = {}
     if own is None and former is not None:
         fate, holder = take_over.take_over(rows, queue, former)
@@ -136,6 +159,9 @@ def _retry_with_id(rows: QuerySet[Any], pk: int) -> Answer:
             return fate, holder
         regained = dedup.regained()
     mine.update(**regained, **_again(now))
+    if follows:
+        dependencies.wait_again(rows, {pk})
+        followers.add(pk)
     return Fate.DONE, None
 
 

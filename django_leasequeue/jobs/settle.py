@@ -196,7 +196,7 @@ def _settle_locked(
         for columns, jobs in _grouped(finished, held):
             removable = [job for job in jobs if removing and held[job.fence].may_go]
             going = removed_at_once(rows, removable, columns["status"])
-            _remove(rows, going, columns["status"], token_only)
+            _remove(rows, going, columns, token_only)
             gone = {job.fence for job in going}
             stay = [job for job in jobs if job.fence not in gone]
             _write(rows, columns, stay, token_only)
@@ -292,18 +292,24 @@ def _write(
 
 
 def _remove(
-    rows: QuerySet[Any], jobs: list[ClaimedJob], status: Status, token_only: bool
+    rows: QuerySet[Any],
+    jobs: list[ClaimedJob],
+    columns: dict[str, Any],
+    token_only: bool,
 ) -> None:
+    """Delete the rows. Followers and predecessors get the columns instead, and go by a prune."""
     if not jobs:
         return
     for job in jobs:
-        job.removal_sent = status
-    if db.delete(_lasting(rows, jobs, token_only)) != len(jobs):
+        job.removal_sent = columns["status"]
+    own = _lasting(rows, jobs, token_only)
+    kept = len(jobs) - db.delete(db.without_dependencies(own))
+    if kept and own.update(**columns) != kept:
         raise _LeaseEnded
     # For a job's first claim it is known here whether it has steps.
     stepped = [job.id for job in jobs if job.claims > 1 or job.has_steps]
     if stepped:
-        db.delete_leftovers(rows, stepped)
+        db.delete_leftovers(rows, stepped, but="Dependency")
 
 
 def removed_at_once(

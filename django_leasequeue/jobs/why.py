@@ -14,6 +14,7 @@ from django.utils.translation import ngettext
 from django_leasequeue import db
 from django_leasequeue.clock import local_time, span
 from django_leasequeue.concurrency import slots
+from django_leasequeue.jobs import followers
 from django_leasequeue.jobs.causes import (
     Cause,
     JobView,
@@ -24,7 +25,7 @@ from django_leasequeue.jobs.causes import (
     last_error,
     look,
 )
-from django_leasequeue.states import AWAITS_GROUP, FINAL, Status
+from django_leasequeue.states import AWAITS_GROUP, AWAITS_JOBS, FINAL, Status
 
 # Jobs ahead of a job that are counted; where there are more, the answer says only that.
 MOST = 1000
@@ -73,6 +74,7 @@ def causes_of_pending(seen: JobView) -> list[Cause]:
     is_due = row["run_at"] <= row["now"]
     found = [] if is_due else [_later(row)]
     found += [*_paused(seen), *_awaits_slot(seen), *_awaits_group(seen)]
+    found += _awaits_jobs(seen)
     found += [*causes_of_no_worker(seen), *_solo(row)]
     if not is_due or any(cause.kind is not Kind.RUNS_ALONE for cause in found):
         return found
@@ -147,7 +149,7 @@ def _paused(seen: JobView) -> list[Cause]:
 
 def _awaits_slot(seen: JobView) -> list[Cause]:
     """Return that it waits for a slot of its concurrency key, and which jobs have them, if so."""
-    if seen.row["blocked"] in (0, AWAITS_GROUP):
+    if seen.row["blocked"] in (0, AWAITS_GROUP, AWAITS_JOBS):
         return []
     key, limit = seen.row["concurrency_key"], seen.row["concurrency_limit"] or 1
     jobs = slots.holders(seen.rows, key)
@@ -193,6 +195,32 @@ def _awaits_group(seen: JobView) -> list[Cause]:
             count,
         )
     return [Cause(Kind.AWAITS_GROUP, sentence % data, data)]
+
+
+def _awaits_jobs(seen: JobView) -> list[Cause]:
+    """Return that it waits for the jobs that it follows, and how many are left, if so."""
+    row = seen.row
+    if row["blocked"] != AWAITS_JOBS:
+        return []
+    [found] = followers.progress_of(seen.rows, {row["id"]: row["claims"]}).values()
+    failed = found.failure and found.failure[0]
+    data = {"left": found.left, "job": found.first_left, "failed": failed}
+    if failed:
+        sentence = _(
+            "It follows job %(failed)s, which did not succeed, so it is cancelled as soon as "
+            "a worker looks."
+        )
+    elif found.left:
+        sentence = ngettext(
+            "It follows %(left)d job that has not ended yet: job %(job)s.",
+            "It follows %(left)d jobs that have not ended yet, the oldest being job %(job)s.",
+            found.left,
+        )
+    else:
+        sentence = _(
+            "The jobs that it follows have ended, so it starts as soon as a worker looks."
+        )
+    return [Cause(Kind.AWAITS_JOBS, sentence % data, data)]
 
 
 def _solo(row: dict[str, Any]) -> list[Cause]:

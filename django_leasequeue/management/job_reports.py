@@ -1,4 +1,4 @@
-"""Answer the verbs of `manage.py jobs` that only look: list, show, why, stats, workers.
+"""Answer the verbs of `manage.py jobs` that only look: list, show, why, group, stats, workers.
 
 Each has a help text, a function that adds its options, and one that prints the answer. That one
 returns a sentence if it could not be given, which ends the command with 1.
@@ -16,6 +16,7 @@ from django_leasequeue.clock import local_time, span
 from django_leasequeue.dedup import expired
 from django_leasequeue.fields import NOW, BrokenJSON
 from django_leasequeue.history import Event
+from django_leasequeue.jobs import dependencies, groups
 from django_leasequeue.jobs.causes import Kind
 from django_leasequeue.management.job_choice import (
     Console,
@@ -24,6 +25,7 @@ from django_leasequeue.management.job_choice import (
     chosen,
     warn_of_misspelt,
     with_now,
+    wrong,
 )
 from django_leasequeue.management.terminal import a_span
 from django_leasequeue.models import Job, Step
@@ -117,6 +119,37 @@ def _ago(row: dict[str, Any], name: str) -> str:
     return "-" if since is None else span((row["now"] - since).total_seconds())
 
 
+# --- jobs group
+
+GROUP_HELP = "Show how far a group of jobs is, and which jobs follow it."
+
+
+def add_group_arguments(parser: ArgumentParser) -> None:
+    """Add the verb's options."""
+    parser.add_argument("label", metavar="LABEL", help="The group's label.")
+    add_common(parser)
+
+
+def show_group(console: Console) -> str | None:
+    """Print the group's counts and followers."""
+    try:
+        group = groups.summary(console.jobs, console.arguments["label"])
+    except ValueError as error:
+        raise wrong(str(error)) from None
+    titles = ("id", "task", "status")
+    if console.wants_json:
+        followers = [dict(zip(titles, row, strict=True)) for row in group.followers]
+        console.json({**group._asdict(), "followers": followers})
+        return None
+    console.screen.text(f"Jobs that have ended: {group.ended} of {group.total}.")
+    console.screen.facts((name, str(count)) for name, count in group.counts.items())
+    if group.followers:
+        console.screen.gap()
+        console.screen.text("Followed by:")
+        console.screen.table(titles, group.followers, {"task"})
+    return None
+
+
 # --- jobs show
 
 SHOW_HELP = (
@@ -125,6 +158,8 @@ SHOW_HELP = (
 )
 # Steps that are shown, the newest.
 MOST_STEPS = 200
+# Predecessors and followers that are named, the first.
+MOST_LINKS = 1000
 # Characters of a JSON value that still stands on one line.
 _LONGEST_LINE = 60
 _FIRST = ("id", "status", "queue", "task")
@@ -153,9 +188,15 @@ def show_job(console: Console) -> str | None:
     events = history.timeline(
         job, history.steps_of(job), partial(history.result_of, redaction=redaction)
     )
+    links: dict[str, list[Any]] = {
+        "after": dependencies.named_by(console.jobs, job.pk, MOST_LINKS),
+        "followers": dependencies.followers_of(
+            console.jobs, job.pk, job.group, MOST_LINKS
+        ),
+    }
     if console.wants_json:
         timeline = [event.as_dict() for event in events]
-        console.json({**columns, "steps": steps, "timeline": timeline})
+        console.json({**columns, **links, "steps": steps, "timeline": timeline})
         return None
     if job.timeout == 0:
         columns["timeout"] = "no limit"
@@ -166,6 +207,13 @@ def show_job(console: Console) -> str | None:
         and columns[field.name] != field.get_default()
         and columns[field.name] is not None
     )
+    if any(links.values()):
+        console.screen.gap()
+        console.screen.facts(
+            (name, ", ".join(map(repr, named)))
+            for name, named in links.items()
+            if named
+        )
     if steps:
         console.screen.gap()
         console.screen.text("Steps of this round:")

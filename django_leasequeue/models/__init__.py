@@ -1,11 +1,12 @@
 """The tables, one file for each group: jobs, queues, schedules, workers."""
 
-from django_leasequeue.models.job import GroupWait, Job, Slots, Step
+from django_leasequeue.models.job import Dependency, GroupWait, Job, Slots, Step
 from django_leasequeue.models.queue import Queue
 from django_leasequeue.models.schedule import Schedule
 from django_leasequeue.models.worker import Duty, Tally, Worker
 
 __all__ = [
+    "Dependency",
     "Duty",
     "GroupWait",
     "Job",

@@ -1,7 +1,7 @@
 """The Job table: every column with its meaning; and the tables that belong to jobs.
 
-These are GroupWait (a job that waits for a group), Expiry (a job that may expire), Slots (who has
-the slots of a concurrency key) and Step (what a run has done for good).
+These are GroupWait (a job that waits for a group), Expiry (a job that may expire), Dependency (what
+a job follows), Slots (who has the slots of a concurrency key) and Step (what a run has done).
 """
 
 from collections.abc import Iterable
@@ -380,7 +380,7 @@ class GroupWait(models.Model):
         db_constraint=False,
         verbose_name=_("job"),
     )
-    # The group whose jobs have to end first.
+    # The group whose jobs have to end first; "" for a job that waits for its dependencies.
     group = ExactCharField(_("group"), max_length=LONGEST_GROUP)
 
     class Meta:
@@ -410,6 +410,48 @@ class Expiry(models.Model):
 
     def __str__(self) -> str:
         return str(self.pk)
+
+
+class Dependency(models.Model):
+    """A job or a group that a job follows. Made and removed with the follower, never changed."""
+
+    # Ascends in the order in which `after` named them.
+    id = models.BigAutoField(primary_key=True)
+    # Without constraints in the database: on InnoDB the insert would lock the jobs' rows.
+    job = models.ForeignKey(
+        Job,
+        models.CASCADE,
+        related_name="dependencies",
+        db_constraint=False,
+        db_index=False,
+        verbose_name=_("job"),
+    )
+    # One of these two is set. The row outlives its predecessor, so that a removal is noticed.
+    predecessor = models.ForeignKey(
+        Job,
+        models.DO_NOTHING,
+        null=True,
+        related_name="+",
+        db_constraint=False,
+        db_index=False,
+        verbose_name=_("predecessor"),
+    )
+    group = ExactCharField(_("group"), max_length=LONGEST_GROUP, null=True)
+    # Whether the follower runs however the predecessor has ended.
+    even_if_failed = models.BooleanField(_("even if failed"), default=False)
+
+    class Meta:
+        verbose_name = _("dependency")
+        verbose_name_plural = _("dependencies")
+        default_permissions = ()
+        indexes = [
+            models.Index(fields=["job", "id"], name="leasequeue_follower"),
+            models.Index(fields=["predecessor", "job"], name="leasequeue_followed_job"),
+            models.Index(fields=["group", "job"], name="leasequeue_followed_group"),
+        ]
+
+    def __str__(self) -> str:
+        return self.group or str(self.serializable_value("predecessor"))
 
 
 class Slots(models.Model):

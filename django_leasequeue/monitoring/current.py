@@ -20,7 +20,7 @@ from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.models.job import GroupWait
 from django_leasequeue.models.worker import LIVE_FOR
 from django_leasequeue.monitoring.trends import AsDict, Failures, look_at_failures
-from django_leasequeue.states import AWAITS_GROUP, AWAITS_SLOT, Status
+from django_leasequeue.states import AWAITS_GROUP, AWAITS_JOBS, AWAITS_SLOT, Status
 
 # Queues with waiting jobs that are counted.
 MOST_QUEUES = 100
@@ -43,7 +43,7 @@ class QueueFigures(AsDict):
     - `ready`: due, and held up by nothing but workers that are busy or absent; None if the queue is
       paused.
     - `waiting`: all that are pending but for those that are `blocked`.
-    - `blocked`: those that wait for a slot of their concurrency key or for a group.
+    - `blocked`: those that wait for a slot of their concurrency key, a group or other jobs.
     - `oldest_ready`: seconds for which the oldest ready job has been due; None if none is.
     - `workers`: live ones that take the queue.
     - `paused_at`, `paused_by`, `reason`: of its pause; None and "" if it is not paused.
@@ -246,7 +246,9 @@ def _blocked(rows: QuerySet[Any]) -> Counter[str]:
     with db.force_index(rows, "leasequeue_awaits_slot"):
         found = Counter(for_slots.values_list("queue", flat=True)[: MOST_COUNTED + 1])
     # No join: SQLite would go through the jobs and look for the wait of each.
-    waiting = rows.filter(pk=OuterRef("job_id"), blocked=AWAITS_GROUP)
+    waiting = rows.filter(
+        pk=OuterRef("job_id"), blocked__in=[AWAITS_GROUP, AWAITS_JOBS]
+    )
     waits: QuerySet[GroupWait] = QuerySet(GroupWait, using=rows.db)
     for_groups = waits.annotate(queue=Subquery(waiting.values("queue")))
     queues = for_groups.order_by("job_id").values_list("queue", flat=True)

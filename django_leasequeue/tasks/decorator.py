@@ -57,6 +57,7 @@ _OPTIONS_ELSEWHERE = {
     "autoretry_for": "retry_on",
     "bind": "takes_context",
     "countdown": "delay",
+    "depends_on": "after",
     "eta": "run_at",
     "max_retries": "max_attempts",  # larger by one, since it counts the first run
     "retries": "max_attempts",

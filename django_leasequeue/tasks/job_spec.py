@@ -48,10 +48,19 @@ from django_leasequeue.tasks.options import (
 from django_leasequeue.tasks.recurrence import Recurrence
 
 if TYPE_CHECKING:
+    from django.db.models import QuerySet
     from django.tasks import Task as DjangoTask
+    from django.tasks import TaskResult
+
+    from django_leasequeue.managers import Dispatch
+    from django_leasequeue.models import Job
+    from django_leasequeue.tasks.after import Group
 
 #: What a job can be made of: a task, of either decorator, or the registered name of one.
 TaskLike: TypeAlias = "HasOptions | DjangoTask[..., Any] | str"
+Followed: TypeAlias = "int | Job | Dispatch | TaskResult[..., Any] | JobSpec | Group"
+#: What a job can follow.
+After: TypeAlias = "Followed | Sequence[Followed] | QuerySet[Job] | None"
 LONGEST_GROUP = 255
 AT_ONCE = timedelta(0)
 # The integers that a JSON column stores unchanged on every database: MySQL makes floats of
@@ -77,12 +86,27 @@ class JobSpec(NamedTuple):
     concurrency: str | Concurrency | None = None
     timeout: Timeout = INHERIT
     expires: Expires = INHERIT
+    after: After = None
+    even_if_failed: bool | None = None
 
 
 # What a dispatch takes beside the task and its arguments.
 OPTIONS = frozenset(JobSpec._fields) - {"task", "args", "kwargs"}
 # Options of a dispatch that callers put among the task's own arguments by mistake.
 _MISPLACED = OPTIONS | {"database"}
+
+
+class Place(NamedTuple):
+    """A job of the same batch, which has no id yet: the number of its spec."""
+
+    number: int
+
+
+class Follows(NamedTuple):
+    """A checked `after`: ids of jobs, labels of groups and places in the batch, in order."""
+
+    predecessors: list[int | str | Place]
+    even_if_failed: bool
 
 
 @dataclass(slots=True)
@@ -103,6 +127,8 @@ class PreparedJob:
     made_by: dict[str, Any] | None = None
     # The group whose jobs have to end first.
     after_group: str | None = None
+    # What has to succeed first; set by tasks/after.py.
+    follows: Follows | None = None
     # Whether it cancels older pending jobs of its concurrency key.
     supersedes: bool = False
     # The origin of the dispatch, if it is known.
@@ -161,6 +187,8 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         priority = check_priority(spec.priority)
     if group is not None:
         check_text("group", group, LONGEST_GROUP)
+    if spec.even_if_failed is not None:
+        _check_even_if_failed(spec)
     dedup = None
     if spec.dedup is not None:
         dedup = as_dedup(spec.dedup)
@@ -259,6 +287,17 @@ def _after_group(spec: JobSpec) -> str | None:
             "itself."
         )
     return check_text("after_group", spec.after_group, LONGEST_GROUP)
+
+
+def _check_even_if_failed(spec: JobSpec) -> None:
+    if not isinstance(spec.even_if_failed, bool):
+        raise TypeError(
+            f"even_if_failed must be True or False, not {spec.even_if_failed!r}."
+        )
+    if spec.even_if_failed and spec.after is None:
+        raise ValueError(
+            "even_if_failed needs after: name the jobs that this one follows."
+        )
 
 
 def _concurrency(
@@ -453,6 +492,8 @@ class DjangoKeywords(RunKeywords, total=False):
     priority: int
     backend: str
     group: str | None
+    after: After
+    even_if_failed: bool | None
     after_group: str | None
     meta: Mapping[str, Any] | None
 
@@ -468,6 +509,8 @@ class DispatchKeywords(TypedDict, total=False):
     max_attempts: int | None
     meta: Mapping[str, Any] | None
     dedup: str | Dedup | None
+    after: After
+    even_if_failed: bool | None
     after_group: str | None
     concurrency: str | Concurrency | None
     timeout: Timeout

@@ -6,7 +6,13 @@ from operator import index
 from threading import Event
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
+from asgiref.sync import sync_to_async
+from django.apps import apps
+from django.db import router
+from django.db.models import QuerySet
+
 from django_leasequeue.exceptions import JobCancelled, JobRunAborted
+from django_leasequeue.jobs import dependencies
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.tasks import errors, serialization
 from django_leasequeue.tasks.options import TaskOptions
@@ -197,6 +203,29 @@ class JobContext(DjangoContext):
         self.on_progress(
             serialization.dump(said, what="progress", max_bytes=_PROGRESS_BYTES)
         )
+
+    def predecessors(self) -> list[dependencies.Predecessor]:
+        """Read `id`, `status` and `result` of the jobs that this one follows.
+
+        In the order of `after`; those of a group by id. If one was changed by hand since this
+        job's wait ended, it raises Snooze while that one runs again, and NoResult if it has no
+        result any more, unless `even_if_failed` was given.
+        """
+        model = apps.get_model("leasequeue", "Job")
+        using = self.database or router.db_for_write(model)
+        return dependencies.predecessors(QuerySet(model, using=using), self.job_id)
+
+    async def apredecessors(self) -> list[dependencies.Predecessor]:
+        """See predecessors()."""
+        return await sync_to_async(self.predecessors)()
+
+    def results(self) -> list[Any]:
+        """Read what the jobs that this one follows have returned; see predecessors()."""
+        return [one.result for one in self.predecessors()]
+
+    async def aresults(self) -> list[Any]:
+        """See results()."""
+        return await sync_to_async(self.results)()
 
     def step(
         self, name: str, func: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs

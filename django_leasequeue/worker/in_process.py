@@ -29,7 +29,7 @@ from django_leasequeue.jobs.claim import Claim
 from django_leasequeue.jobs.claimed_job import ClaimedJob, new_token, terms_of
 from django_leasequeue.jobs.queues import shortest_lease
 from django_leasequeue.models import Job
-from django_leasequeue.states import AWAITS_GROUP, AWAITS_SLOT, Status
+from django_leasequeue.states import AWAITS_GROUP, AWAITS_JOBS, AWAITS_SLOT, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.child.claimer import Claims
 from django_leasequeue.worker.child.loop import Loop
@@ -300,6 +300,8 @@ def _why_not(row: Any, database: str) -> str:
         return f"it has ended: {row.status}, {local_time(row.finished_at)}"
     if row.blocked == AWAITS_GROUP:
         return f"jobs of the group {row.after_group!r} wait or run"
+    if row.blocked == AWAITS_JOBS:
+        return "it waits for the jobs that it follows"
     if holders := _holders_before(row):
         ids = ", ".join(map(str, holders))
         return (

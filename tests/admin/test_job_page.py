@@ -45,7 +45,7 @@ def test_page_has_every_column(model, shows):
     extra |= {"awaited_group"}
     names = names - extra | {"id"}
     if model is Job:
-        names |= {"attempts", "max_attempts", "group_wait"}
+        names |= {"attempts", "max_attempts", "group_wait", "dependencies"}
     assert names == {field.name for field in model._meta.get_fields()}
 
 
@@ -456,7 +456,7 @@ def test_neighbours(admin_client):
     assert text == (
         f"dispatched by: job 41 schedule: s &lt;b&gt; tick before: job {before.pk} , "
         f"2026-07-01 09:30:07 NDT tick after: job {after.pk} , 2026-07-01 11:30:07 NDT "
-        "group: g&amp;h (Pending 3, Failed 1) "
+        "group: g&amp;h (Pending 3, Failed 1) · progress "
         f"wait for this group: job {waiting.pk} "
         f"run under its concurrency key: job {after.pk}"
     )
@@ -470,7 +470,7 @@ def test_of_a_large_group_the_newest_are_counted(admin_client, monkeypatch):
     monkeypatch.setattr(job_page, "COUNTED", 2)
     jobs = JobFactory.create_batch(3, group="g", succeeded=True)
     text = line_of(page_of(admin_client, jobs[0]), "neighbours")
-    assert text == "group: g (of the newest 2: Succeeded 2)"
+    assert text == "group: g (of the newest 2: Succeeded 2) · progress"
 
 
 def test_neighbours_cost_a_few_indexed_statements(admin_client):

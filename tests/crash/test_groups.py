@@ -1,10 +1,11 @@
-"""Real workers, and jobs that wait for the last job of a group."""
+"""Real workers, and jobs that wait for the last job of a group, or follow other jobs."""
 
 import os
 import signal
 
 import pytest
 
+from django_leasequeue import chain
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Status
@@ -90,3 +91,29 @@ def test_an_idle_worker_runs_it_soon_after_a_cancel_by_hand(worker):
     worker("--in-process").wait_for("runs jobs in this process")
     Job.objects.filter(pk=later.pk).cancel()
     assert Job.objects.get(pk=job.pk).wait(DEADLINE) == 3
+
+
+def test_two_children_drain_chains_that_a_dead_worker_has_begun(worker):
+    """That one has stored the first outcomes, and never looked for their followers."""
+    spec = tasks.add.spec(1, 2)
+    chains = [
+        Job.objects.dispatch_many(chain(spec, [spec] * 3, spec, spec)) for _ in range(5)
+    ]
+    Job.objects.settle([(held, Succeeded()) for held in claim()])
+    assert worker("--processes=2", "--threads=2", "--drain").wait() == 0
+    for *before, (last, _) in chains:
+        assert_ran_once(last)
+        ends = [row(job)["finished_at"] for job, _ in before]
+        assert max(ends) <= row(last)["started_at"]
+
+
+def test_a_follower_waits_while_its_predecessor_is_recovered(worker, announcement):
+    first = tasks.announce_then_wait.dispatch(announcement.path)
+    job, _ = tasks.add.using(after=first).dispatch(1, 2)
+    worker("--processes=1", "--threads=1")
+    os.kill(int(announcement.wait()), signal.SIGKILL)
+    announcement.wait()
+    assert row(job)["blocked"]
+    announcement.release()
+    assert job.wait(DEADLINE) == 3
+    assert_ran_once(job)

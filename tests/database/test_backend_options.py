@@ -19,6 +19,7 @@ from django_leasequeue.backend import LeaseTask
 from django_leasequeue.exceptions import DedupConflict, UnknownTask
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
+from django_leasequeue.testing import run_jobs
 from tests import django_tasks as tasks
 from tests.factories import JobFactory
 from tests.job_rows import claim, temporary_task
@@ -347,3 +348,17 @@ def test_naive_times(settings):
     assert result.enqueued_at.tzinfo is None
     found = tasks.answer.get_result(result.id)
     assert (found.task.run_after, found) == (later, result)
+
+
+@pytest.mark.django_db
+def test_a_task_follows_the_result_of_another(module):
+    exec("def collect(context):\n    return context.results()\n", vars(module))
+    work, collect = task(module.work), task(takes_context=True)(module.collect)
+    after = [work.enqueue(), JobFactory(failed=True)]
+    strict = collect.using(after=after).enqueue()
+    lenient = collect.using(after=after, even_if_failed=True).enqueue()
+    run_jobs()
+    strict.refresh()
+    lenient.refresh()
+    assert lenient.return_value == [1, None]
+    assert f"job {after[1].pk}, which has failed" in strict.errors[-1].traceback

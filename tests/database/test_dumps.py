@@ -30,6 +30,7 @@ def make_rows():
     step = {"round": 1, "seconds": 0.5, "attempt": 1, "recorded_at": now}
     Step.objects.create(job=job, name="s", result=[1], **step)
     GroupWait.objects.create(job=job, group="g")
+    job.dependencies.create(predecessor=JobFactory())
     Slots.objects.create(key="k", holders=[job.pk], used_at=now)
     Expiry.objects.create(job_id=job.pk, check_at=now)
     Duty.objects.create(name="d", held_until=now, due_at=now)

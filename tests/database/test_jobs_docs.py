@@ -9,6 +9,7 @@ from django_leasequeue.jobs.lease import ReleaseResult
 from django_leasequeue.jobs.remove import RemoveResult
 from django_leasequeue.jobs.retry import RetryResult, RunNowResult
 from django_leasequeue.models import Job
+from django_leasequeue.testing import run_jobs
 from tests import documents
 from tests.factories import JobFactory
 from tests.job_rows import temporary_task
@@ -18,7 +19,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 TEXT = (ROOT / "docs/jobs.md").read_text()
 BLOCKS = documents.blocks("python", TEXT)
-WAIT, GROUP, AFTER_GROUP, CANCEL, RUN_NOW, CHANGE, RETRY, *REST = BLOCKS
+WAIT, GROUP, AFTER_GROUP, AFTER, CHAIN, CANCEL, RUN_NOW, CHANGE, RETRY, *REST = BLOCKS
 RELEASE, REMOVE, ORIGIN = REST
 
 
@@ -59,6 +60,14 @@ def test_after_group():
         group.cancel()
         last.refresh_from_db()
         assert (last.after_group, last.args) == (None, [100])
+
+
+def test_after_and_chain():
+    with temporary_task(lambda number: 2 * number, name="tests.double") as double:
+        names = {"__name__": "tests.tasks", "double": double, "Job": Job}
+        exec(f"{AFTER}\n{CHAIN}", names)
+        run_jobs()
+    assert (names["job"].wait(0), names["last"].job.wait(0)) == (6, 12)
 
 
 def test_cancel():

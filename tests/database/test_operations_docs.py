@@ -47,7 +47,7 @@ def test_each_command_runs(capsys):
     JobFactory(group="import-2049")
     codes = [run(line) for line in JOBS.splitlines()]
     # Those without --yes have no terminal to ask at.
-    assert codes == [0, 0, 0, 2, 0, 2, 2, 2, 0, 0, 0, 0, 0]
+    assert codes == [0, 0, 0, 2, 0, 2, 2, 2, 0, 0, 0, 0, 0, 0]
     verbs = {shlex.split(line)[4] for line in JOBS.splitlines()}
     assert verbs == set(VERBS)
 

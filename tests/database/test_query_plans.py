@@ -10,11 +10,11 @@ import pytest
 from django.conf import settings
 from django.db import connections
 
-from django_leasequeue import Concurrency, db
+from django_leasequeue import Concurrency, Group, db
 from django_leasequeue.checks import tables
 from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import Dedup
-from django_leasequeue.jobs import remove, wait, why
+from django_leasequeue.jobs import dependencies, remove, wait, why
 from django_leasequeue.jobs.groups import GroupState
 from django_leasequeue.models import Job, Queue, Slots, Worker
 from django_leasequeue.monitoring import current, figures, overview
@@ -488,6 +488,20 @@ def test_jobs_that_wait_for_a_group():
     jobs.group("a").update(status="failed", finished_at=db.DatabaseNow())
     with watched("other") as seen:
         assert jobs.start_after_groups(known) == (3, False)
+    assert_cheap(seen)
+
+
+def test_followers():
+    """A look costs the predecessors, not the table."""
+    first, *_ = JobFactory.create_batch(5, using="other", group="a")
+    jobs = Job.objects.using("other")
+    jobs.dispatch(add, [1, 2], after=[first, Group("a")])
+    jobs.group("a").update(status="succeeded", finished_at=db.DatabaseNow())
+    known = GroupState()
+    known.backlog.ended.add(first.pk)
+    with watched("other") as seen:
+        assert jobs.start_after_groups(known).started == 1
+        assert dependencies.needed(jobs, [first.pk]) == {first.pk}
     assert_cheap(seen)
 
 

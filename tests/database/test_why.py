@@ -483,3 +483,17 @@ def test_statements(worker, values, most):
 )
 def test_spans(seconds, text):
     assert span(seconds) == text
+
+
+def test_a_follower_tells_how_far_its_predecessors_are():
+    first, second = JobFactory.create_batch(2)
+    job, _ = Job.objects.dispatch("tests.tasks.add", [1, 2], after=[first, second])
+    assert job.why()[0].kind is Kind.AWAITS_JOBS
+    assert f"2 jobs that have not ended yet, the oldest being job {first.pk}." in str(
+        job.why()[0]
+    )
+    for status, words in ("succeeded", "it starts"), ("failed", "it is cancelled"):
+        Job.objects.exclude(pk=job.pk).update(
+            status=status, finished_at=first.created_at
+        )
+        assert words in str(job.why()[0])

@@ -47,6 +47,7 @@ VERBS = {
         )
         for name, change in CHANGES.items()
     },
+    "group": Verb(reports.GROUP_HELP, reports.add_group_arguments, reports.show_group),
     "stats": Verb(reports.STATS_HELP, reports.add_stats_arguments, reports.show_stats),
     "schedules": Verb(
         schedule_actions.HELP, schedule_actions.add_arguments, schedule_actions.run

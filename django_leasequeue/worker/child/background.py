@@ -6,6 +6,7 @@ thread is a reason for the worker to stop.
 """
 
 import random
+from math import inf
 from typing import Any
 
 from django.db import connections
@@ -71,10 +72,12 @@ _SWEEP_EVERY = 10.0
 # Seconds between two looks after outcomes were stored: while no job waits for a group, and while
 # some do, which is also at least so many times as long as a look took.
 _PAUSE, _SHORT_PAUSE, _GROUP_PAUSE_FACTOR = 1.0, 0.1, 5
+# Seconds that one look spends on followers, since the loop claims nothing meanwhile.
+_FOLLOWER_SECONDS = 0.1
 
 
 class GroupChecker:
-    """Lets jobs start whose groups are done, between two claims of the loop.
+    """Lets jobs start whose groups or predecessors are done, between two claims of the loop.
 
     It looks after outcomes were stored, but not after each: while no job waits for a group, one
     look a second is all that groups cost.
@@ -89,6 +92,18 @@ class GroupChecker:
         self.has_cause = False
         # When to look if outcomes were stored, and when if none were, by `clock.now()`.
         self._with_cause_at = self._sweep_at = 0.0
+        # When to begin the next sweep over all followers.
+        self._followers_at = 0.0
+
+    @property
+    def wants_outcomes(self) -> bool:
+        """Whether the next stored outcome should wake the loop, since a follower may start."""
+        return self._seen.has_followers and not self.has_cause
+
+    def note_outcomes(self, ids: list[int]) -> None:
+        """Have the next look check what follows these jobs."""
+        self.has_cause = True
+        self._seen.backlog.ended.update(ids)
 
     @property
     def due_in(self) -> float:
@@ -96,15 +111,24 @@ class GroupChecker:
         at = self._with_cause_at if self.has_cause else self._sweep_at
         return at - clock.now()
 
-    def look(self) -> int:
-        """Let the jobs start whose groups are done; return how many. Raises nothing."""
+    def look(self, *, thorough: bool = False) -> int:
+        """Let the jobs start whose wait is over; return how many. Raises nothing.
+
+        `thorough`: return 0 only after all followers were checked, however long that takes.
+        """
         # Before the look: what is stored during it may need another one.
         self.has_cause = False
-        began = clock.now()
+        began, seen = clock.now(), self._seen
+        seen.seconds = inf if thorough else _FOLLOWER_SECONDS
+        if seen.backlog.sweep_after is None and began >= self._followers_at:
+            seen.backlog.sweep_after = 0
+        is_sweep = seen.backlog.sweep_after is not None
         try:
             with self._bounded:
                 jobs = Job.objects.using(self._database)
-                started, others_wait = jobs.start_after_groups(self._seen)
+                started, others_wait = jobs.start_after_groups(seen)
+                if thorough and seen.has_followers and not started:
+                    started, others_wait = jobs.start_after_groups()
         except Exception as error:
             self.has_cause = True
             self._with_cause_at = began + max(_PAUSE, self._outage.failed(error))
@@ -114,9 +138,24 @@ class GroupChecker:
         pause = max(_SHORT_PAUSE, _GROUP_PAUSE_FACTOR * (now - began))
         self._with_cause_at = now + (pause if others_wait or started else _PAUSE)
         self._sweep_at = now + max(pause, random.uniform(0.8, 1) * _SWEEP_EVERY)
+        if is_sweep:
+            self._followers_at = self._sweep_at
+        if seen.has_followers:
+            self._plan_for_followers(now, now - began, started)
         if started:
             logger.debug("%s start: their groups are done.", plural(started, "job"))
         return started
+
+    def _plan_for_followers(self, now: float, took: float, started: int) -> None:
+        """Bring the next look forward while a chain advances, or a backlog is left."""
+        backlog = self._seen.backlog
+        self.has_cause = bool(backlog.ended or backlog.followers)
+        if started or backlog.ended:
+            self._with_cause_at = now + took
+        if backlog.sweep_after is None:
+            self._sweep_at = min(self._sweep_at, self._followers_at)
+        else:
+            self._sweep_at = now + max(_PAUSE, _GROUP_PAUSE_FACTOR * took)
 
 
 # --- Removing and counting finished jobs

@@ -98,8 +98,10 @@ class Executor:
         self._wake_from, self._woken = 1, False
         # Whether the loop claims nothing because too much is held: see _has_enough.
         self._held_up = False
-        # Whether outcomes were stored since the loop has last reset this.
-        self.has_stored = False
+        # Ids of jobs whose outcomes were stored, until the loop takes them, and whether the loop
+        # wants to be woken for them.
+        self.stored: deque[list[int]] = deque()
+        self.wakes_on_store = False
 
     @property
     def free(self) -> int:
@@ -334,7 +336,9 @@ class Executor:
         for (token, word), ids in ids_by_word.items():
             self._leases.finished(token, ids, word)
         self._lines.extend(run.line for run, _ in done if run.line is not None)
-        self.has_stored = True
+        self.stored.extend(ids_by_word.values())
+        if self.wakes_on_store:
+            self._wake()
         self._wake_if_awaited()
 
     def _callbacks_over(self, run: Run | KilledRun) -> None:

@@ -140,7 +140,7 @@ class Loop:
             return  # by what the claim saw it is the turn of the others
         if not busy and (claim.due_in is None or claim.due_in > 0):
             # A drain ends as soon as all children are idle, so it must look at groups first.
-            if self._options.drain and self._groups.look():
+            if self._options.drain and self._look_at_all():
                 return
             self._leases.idle()
         pause = self._pace.pause(claim.due_in, self._idle.interval)
@@ -168,11 +168,20 @@ class Loop:
 
         `last`: look in any case if outcomes were stored here since the last look.
         """
-        if self._executor.has_stored:
-            self._executor.has_stored, self._groups.has_cause = False, True
+        self._take_stored()
         is_due = self._groups.due_in <= 0 and self._options.job is None
         if is_due or (last and self._groups.has_cause):
             self._groups.look()
+        self._executor.wakes_on_store = self._groups.wants_outcomes
+
+    def _look_at_all(self) -> int:
+        """Let jobs start before a drain may end; return how many."""
+        self._take_stored()
+        return self._groups.look(thorough=True)
+
+    def _take_stored(self) -> None:
+        while self._executor.stored:
+            self._groups.note_outcomes(self._executor.stored.popleft())
 
     def _log_end(self) -> None:
         logger.info(

@@ -1,0 +1,222 @@
+"""Dependencies: store what a follower waits for, keep its predecessors, and read their results.
+
+A follower is a job that was dispatched with `after`; the jobs that it names are its predecessors.
+followers.py starts or cancels it.
+
+Retention must not remove a predecessor while the follower's dispatch is uncommitted. So the
+dispatch locks the predecessor's row. Code that removes a row locks it first, and looks for
+followers in a later statement, which sees each dispatch that had the lock before.
+"""
+
+from collections.abc import Iterable
+from functools import cache
+from typing import Any, NamedTuple
+
+from django.db.models import OuterRef, Q, QuerySet, Subquery
+from django.db.models.lookups import IsNull
+
+from django_leasequeue import db
+from django_leasequeue.exceptions import JobGone, Snooze, UnknownTask
+from django_leasequeue.jobs.actions import RERUN_FOR, ROWS, batches
+from django_leasequeue.jobs.wait import result_of
+from django_leasequeue.states import AWAITS_JOBS, FINAL, Status
+from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.job_spec import Place, PreparedJob
+
+# The group in the GroupWait row of a waiting follower. No real group has this label, and workers
+# of release 0.1.0 never read rows with it.
+FOLLOWERS = ""
+# In place of the status of a predecessor whose row is gone.
+REMOVED = "removed"
+UNFINISHED = [Status.PENDING, Status.RUNNING]
+# Seconds that the transaction of a dispatch is assumed to last at most. An unfinished predecessor
+# with a longer retention needs no lock, which would hold up its worker.
+_LONGEST_TRANSACTION = 3600
+# Seconds for which a follower snoozes while a predecessor is run again.
+_SNOOZE = 5
+
+
+def table(rows: QuerySet[Any]) -> QuerySet[Any]:
+    """Return all dependencies in the database of these jobs."""
+    model = rows.model._meta.get_field("dependencies").related_model
+    return model._base_manager.using(rows.db)
+
+
+def waits(rows: QuerySet[Any]) -> QuerySet[Any]:
+    """Return all GroupWait rows in the database of these jobs."""
+    model = rows.model._meta.get_field("group_wait").related_model
+    return model._base_manager.using(rows.db)
+
+
+# Storing
+
+
+def store(
+    rows: QuerySet[Any], wanted: list[PreparedJob], jobs: list[Any], new: Iterable[int]
+) -> None:
+    """Store what the new followers of a batch wait for, in the transaction that inserts them.
+
+    `jobs`: for each of `wanted`, its job or the holder of its dedup id. `new`: the places of the
+    jobs that were inserted. Raises JobGone for a predecessor that has no row.
+    """
+    model, inserted, dependencies = table(rows).model, set(), []
+    for place in new:
+        pk, follows = jobs[place].pk, wanted[place].follows
+        inserted.add(pk)
+        if follows is None:
+            continue
+        named = dict.fromkeys(
+            jobs[one.number].pk if isinstance(one, Place) else one
+            for one in follows.predecessors
+        )
+        for one in named:
+            if one == pk:
+                raise JobGone(pk)  # the caller named an id that no job had yet
+            target = {"group" if isinstance(one, str) else "predecessor_id": one}
+            dependencies.append(
+                model(job_id=pk, even_if_failed=follows.even_if_failed, **target)
+            )
+    ids = {one.predecessor_id for one in dependencies} - {None} - inserted
+    groups = {one.group for one in dependencies} - {None}
+    _lock_predecessors(rows, ids, groups, inserted)
+    table(rows).bulk_create(dependencies, batch_size=ROWS)
+    _store_waits(rows, {one.job_id for one in dependencies})
+
+
+def _lock_predecessors(
+    rows: QuerySet[Any], ids: set[int], groups: set[str], inserted: set[int]
+) -> None:
+    """Lock the predecessors that retention could remove before this transaction commits."""
+    columns = rows.order_by().values_list("pk", "status", "task", "queue")
+    found = [row for some in batches(ids) for row in columns.filter(pk__in=some)]
+    found += [row for group in groups for row in columns.filter(group=group)]
+    is_kept_long = cache(_is_kept_long)
+    safe = inserted | {
+        pk
+        for pk, status, task, queue in found
+        if status not in FINAL and is_kept_long(task, queue)
+    }
+    for some in batches(ids.union(pk for pk, *_ in found) - safe):
+        with db.bounded_transaction(rows.db, RERUN_FOR):
+            keys = db.with_ids(rows, some).values_list("pk", flat=True)
+            safe.update(db.lock_rows(keys))
+    if gone := ids - safe:
+        error = JobGone(min(gone))
+        error.add_note("Dispatch a follower in one transaction with its predecessors.")
+        raise error
+
+
+def _is_kept_long(task: str, queue: str) -> bool:
+    try:
+        registry.get(task)
+    except UnknownTask:
+        return False  # its retention is not known in this process
+    return all(
+        rule.count is None and (rule.age is None or rule.age >= _LONGEST_TRANSACTION)
+        for rule in registry.retention(task, queue).values()
+    )
+
+
+def _store_waits(rows: QuerySet[Any], ids: set[int]) -> None:
+    model = waits(rows).model
+    new = [model(job_id=pk, group=FOLLOWERS) for pk in sorted(ids)]
+    # A follower that was cancelled and retried may still have its row.
+    waits(rows).bulk_create(new, batch_size=ROWS, ignore_conflicts=True)
+
+
+def is_follower(rows: QuerySet[Any]) -> IsNull:
+    """Return the expression for whether a job was dispatched with `after`."""
+    own = table(rows).filter(job_id=OuterRef("pk"))
+    return IsNull(Subquery(own.values("pk")[:1]), False)
+
+
+def wait_again(rows: QuerySet[Any], followers: set[int]) -> None:
+    """Block these followers, in the transaction that retries them by hand."""
+    if followers:
+        db.with_ids(rows, followers).update(blocked=AWAITS_JOBS)
+        _store_waits(rows, followers)
+
+
+# Retention
+
+
+def is_needed(rows: QuerySet[Any]) -> Q:
+    """Return the condition that a job has a follower which has not ended."""
+    unfinished = db.without_index(Q(job__status__in=UNFINISHED), using=rows.db)
+    live = table(rows).filter(unfinished).values("pk")
+    # Not EXISTS, for which a planner may read all dependencies.
+    by_id = Subquery(live.filter(predecessor_id=OuterRef("pk"))[:1])
+    by_group = Subquery(live.filter(group=OuterRef("group"))[:1])
+    return Q(IsNull(by_id, False)) | Q(IsNull(by_group, False))
+
+
+def needed(rows: QuerySet[Any], ids: Iterable[int]) -> set[int]:
+    """Return the finished jobs among these whose rows a follower still needs."""
+    finished = db.with_ids(rows, ids, status__in=sorted(FINAL)).order_by()
+    return set(finished.filter(is_needed(rows)).values_list("pk", flat=True))
+
+
+# Reading
+
+
+def named_by(rows: QuerySet[Any], pk: int, most: int) -> list[int | str]:
+    """Return the first job ids and group labels that this job's `after` named."""
+    own = table(rows).filter(job_id=pk).order_by("pk")
+    return [
+        job or group for job, group in own.values_list("predecessor_id", "group")[:most]
+    ]
+
+
+def followers_of(
+    rows: QuerySet[Any], pk: int | None, group: str | None, most: int | None = None
+) -> list[int]:
+    """Return the ids of the first jobs that follow this job or this group."""
+    ids = table(rows).order_by("job_id").values_list("job_id", flat=True)
+    found = set() if pk is None else set(ids.filter(predecessor_id=pk)[:most])
+    if group is not None:
+        found.update(ids.filter(group=group)[:most])
+    return sorted(found)[:most]
+
+
+class Predecessor(NamedTuple):
+    """How a job has ended that the running job follows.
+
+    `status`: "succeeded", "failed", "cancelled", or "removed" if its row is gone. `result`: what
+    its task returned; None unless it has succeeded.
+    """
+
+    id: int
+    status: str
+    result: Any
+
+
+def predecessors(rows: QuerySet[Any], pk: int) -> list[Predecessor]:
+    """Return the predecessors of a running job: see JobContext.predecessors()."""
+    own = table(rows).filter(job_id=pk).order_by("pk")
+    columns = ("predecessor_id", "predecessor__status", "predecessor__result")
+    found: dict[int, Predecessor] = {}
+    for group, even_if_failed, *named in own.values_list(
+        "group", "even_if_failed", *columns
+    ):
+        for job, status, result in [named] if group is None else _members(rows, group):
+            if status in UNFINISHED:
+                raise Snooze(_SNOOZE)
+            if status != Status.SUCCEEDED and not even_if_failed:
+                _raise_for(rows, job)
+            found[job] = Predecessor(job, status or REMOVED, result)
+    return list(found.values())
+
+
+def _members(rows: QuerySet[Any], group: str) -> QuerySet[Any]:
+    # A job that has never ended was added to the group after the follower's wait was over.
+    members = rows.filter(group=group).exclude(status__in=UNFINISHED, round=1)
+    return members.order_by("pk").values_list("pk", "status", "result")
+
+
+def _raise_for(rows: QuerySet[Any], pk: int) -> None:
+    """Raise what a wait raises for a job without a result."""
+    job = rows.filter(pk=pk).first()
+    if job is None:
+        raise JobGone(pk)
+    result_of(job)
+    raise Snooze(_SNOOZE)  # it was retried a moment ago

@@ -1,0 +1,233 @@
+"""Start followers whose predecessors have succeeded, and cancel those of one that has not.
+
+This is a part of the look in groups.py, and safe for the same reason: a process looks after its
+commit. It checks the followers of the jobs that it has ended, so a look does not cost more when
+more followers wait. Workers also sweep over all waiting followers, for ends that no look followed.
+
+Nothing is counted down. Each decision is read from the predecessors' rows, so a crash loses none.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from heapq import nsmallest
+from typing import Any
+
+from django.db.models import Count, Min, OuterRef, QuerySet, Subquery
+
+from django_leasequeue import clock, db
+from django_leasequeue.fields import NOW
+from django_leasequeue.jobs import changes, dependencies
+from django_leasequeue.jobs.dependencies import FOLLOWERS, REMOVED, UNFINISHED
+from django_leasequeue.states import AWAITS_JOBS, Status
+
+# Jobs in one statement or transaction.
+ROWS = 500
+# Seconds for which each of these is repeated after transient errors.
+RERUN_FOR = 5.0
+_NO_SUCCESS = (Status.FAILED, Status.CANCELLED, REMOVED)
+
+
+@dataclass(slots=True)
+class Backlog:
+    """What a process still has to check. A look that runs out of time leaves the rest here."""
+
+    # Jobs that have ended or were removed, and may have followers.
+    ended: set[int] = field(default_factory=set)
+    # Jobs that may be followers whose wait is over.
+    followers: set[int] = field(default_factory=set)
+    # The id after which the sweep goes on; None if no sweep is under way.
+    sweep_after: int | None = None
+
+
+@dataclass(slots=True)
+class Progress:
+    """How far the predecessors of one follower are."""
+
+    # How many are pending or run, and the lowest id of these.
+    left: int = 0
+    first_left: int | None = None
+    # Id and status of a predecessor because of which the follower is to be cancelled.
+    failure: tuple[int, str] | None = None
+
+
+def check(rows: QuerySet[Any], backlog: Backlog, seconds: float) -> int:
+    """Work off the backlog for about so many seconds; return how many followers may start now."""
+    deadline = clock.now() + seconds
+    started, busy = 0, set[int]()
+    while backlog.ended or backlog.followers or backlog.sweep_after is not None:
+        # A step takes from both, so that a busy worker's ended jobs can't starve the sweep.
+        if ended := nsmallest(ROWS, backlog.ended):
+            backlog.followers |= db.retry_transient(
+                rows.db, RERUN_FOR, _affected_by, rows, ended
+            )
+            backlog.ended.difference_update(ended)
+        if backlog.sweep_after is not None and len(backlog.followers) < ROWS:
+            page = db.retry_transient(
+                rows.db, RERUN_FOR, _waiting_after, rows, backlog.sweep_after
+            )
+            backlog.followers.update(page)
+            backlog.sweep_after = page[-1] if len(page) == ROWS else None
+        if ids := nsmallest(ROWS, backlog.followers):
+            unblocked, cancelled, locked = db.retry_transient(
+                rows.db, RERUN_FOR, _decide, rows, ids
+            )
+            backlog.followers.difference_update(ids)
+            backlog.ended |= cancelled
+            started += len(unblocked)
+            busy |= locked
+        if clock.now() >= deadline:
+            break
+    backlog.followers |= busy
+    return started
+
+
+def _waiting_after(rows: QuerySet[Any], pk: int) -> list[int]:
+    waits = dependencies.waits(rows).filter(group=FOLLOWERS, job_id__gt=pk)
+    return list(waits.order_by("job_id").values_list("job_id", flat=True)[:ROWS])
+
+
+def _affected_by(rows: QuerySet[Any], ended: list[int]) -> set[int]:
+    """Return the followers whose wait the end of these jobs may have ended.
+
+    A success can't while the newest predecessor is unfinished. That one mostly ends last, so the
+    other predecessors of a large fan-in are not read again after each success.
+    """
+    table = dependencies.table(rows)
+    newest = table.filter(job_id=OuterRef("job_id")).order_by("-job_id", "-pk")
+    # No join, which would leave out a predecessor that was removed.
+    predecessor = rows.filter(pk=OuterRef("predecessor_id")).order_by()
+    by_id = table.filter(predecessor_id__in=ended).values_list(
+        "job_id",
+        Subquery(predecessor.values("status")),
+        Subquery(newest.values("predecessor__status")[:1]),
+    )
+    found = {pk for pk, *statuses in by_id if _may_end_wait(*statuses)}
+    newest = rows.filter(group=OuterRef("group")).order_by("-group", "-pk")
+    members = db.with_ids(rows, ended, group__isnull=False).order_by()
+    by_group = members.values_list(
+        "group", "status", Subquery(newest.values("status")[:1])
+    )
+    if groups := {group for group, *statuses in by_group if _may_end_wait(*statuses)}:
+        found.update(table.filter(group__in=groups).values_list("job_id", flat=True))
+    return found
+
+
+def _may_end_wait(status: str | None, of_newest: str | None) -> bool:
+    if status in UNFINISHED:
+        return False
+    return status != Status.SUCCEEDED or of_newest not in UNFINISHED
+
+
+def progress_of(rows: QuerySet[Any], claims: dict[int, int]) -> dict[int, Progress]:
+    """Read how far the predecessors of these followers are. `claims`: `Job.claims` by id."""
+    named = list(
+        dependencies.table(rows)
+        .filter(job_id__in=list(claims))
+        .values_list("job_id", "even_if_failed", "group", "predecessor__status")
+        .annotate(first=Min("predecessor_id"), count=Count("pk"))
+    )
+    of_group = _statuses_of(rows, {row[2] for row in named} - {None})
+    found = {pk: Progress() for pk in claims}
+    for pk, even_if_failed, group, *own in named:
+        progress = found[pk]
+        for stored, first, count in [own] if group is None else of_group[group]:
+            status = stored or REMOVED
+            # Retention may have removed the predecessors of a follower that has run before.
+            if status == Status.SUCCEEDED or (status == REMOVED and claims[pk]):
+                continue
+            if status not in _NO_SUCCESS:
+                progress.left += count
+                progress.first_left = min(first, progress.first_left or first)
+            elif not even_if_failed:
+                failure = (first, status)
+                progress.failure = min(failure, progress.failure or failure)
+    return found
+
+
+def _statuses_of(rows: QuerySet[Any], groups: set[str]) -> dict[str, list[Any]]:
+    """Return for each group (status, lowest id, count) of its jobs."""
+    found = defaultdict(list)
+    if groups:
+        members = rows.filter(group__in=groups).order_by()
+        statuses = members.values_list("group", "status")
+        with db.force_index(rows, "leasequeue_group"):
+            for group, *rest in statuses.annotate(Min("pk"), Count("pk")):
+                found[group].append(rest)
+    return found
+
+
+def _decide(rows: QuerySet[Any], ids: list[int]) -> tuple[set[int], set[int], set[int]]:
+    """End the waits that are over; return the followers that start, are cancelled, are locked."""
+    waits = dependencies.waits(rows)
+    listed = waits.filter(pk__in=ids, group=FOLLOWERS).values_list("pk", flat=True)
+    waiting = set(listed)
+    columns = ("pk", "round", "blocked", "claims")
+    jobs = list(db.with_ids(rows, waiting).order_by().values_list(*columns))
+    progress = progress_of(
+        rows, {pk: claims for pk, _, blocked, claims in jobs if blocked == AWAITS_JOBS}
+    )
+    # With jobs that were cancelled or deleted as they waited: only their GroupWait is left.
+    over = waiting - {
+        pk for pk, one in progress.items() if one.left and not one.failure
+    }
+    if not over:
+        return set(), set(), set()
+    failures = _describe_failures(rows, progress)
+    rounds = {pk: number for pk, number, *_ in jobs}
+    started, cancelled, done = set[int](), set[int](), over - rounds.keys()
+    with db.write_transaction(rows):
+        write = partial(_end_waits, rows, rounds, failures)
+        for locked, changed in db.apart_if_refused(db.with_ids(rows, over), write):
+            done |= locked
+            started |= changed - failures.keys()
+            cancelled |= changed & failures.keys()
+        if done:
+            db.delete(waits.filter(pk__in=done))
+    return started, cancelled, over - done
+
+
+def _end_waits(
+    rows: QuerySet[Any],
+    rounds: dict[int, int],
+    failures: dict[int, dict[str, Any]],
+    followers: QuerySet[Any],
+) -> tuple[set[int], set[int]]:
+    """Start or cancel these followers; return those that wait no more, and those changed here."""
+    columns = followers.order_by("pk").values_list("pk", "round", "blocked", NOW)
+    # A follower in another round was retried since its predecessors were read.
+    locked = [row for row in db.lock_available(columns) if row[1] == rounds.get(row[0])]
+    waiting = {pk for pk, _, blocked, _ in locked if blocked == AWAITS_JOBS}
+    guard = {"status": Status.PENDING, "blocked": AWAITS_JOBS}
+    if ready := waiting - failures.keys():
+        event = changes.event(changes.UNBLOCKED, locked[0][-1])
+        db.with_ids(rows, ready, **guard).update(blocked=0, **event)
+    if facts := {pk: failures[pk] for pk in waiting - ready}:
+        events = changes.events_by_user(changes.CANCELLED, locked[0][-1], facts)
+        db.with_ids(rows, facts, **guard).update(**changes.cancelled(), **events)
+    return {pk for pk, *_ in locked}, waiting
+
+
+def _describe_failures(
+    rows: QuerySet[Any], progress: dict[int, Progress]
+) -> dict[int, dict[str, Any]]:
+    """Return the facts for the event of each follower that is to be cancelled."""
+    failures = {pk: one.failure for pk, one in progress.items() if one.failure}
+    inherited = _failures_behind(
+        rows, {pk for pk, status in failures.values() if status == Status.CANCELLED}
+    )
+    return {
+        pk: {
+            **(inherited.get(job) or {"job": job, "status": status}),
+            "predecessor": job,
+            "by": None,  # not the request or command that happens to look
+        }
+        for pk, (job, status) in failures.items()
+    }
+
+
+def _failures_behind(rows: QuerySet[Any], ids: Iterable[int]) -> dict[int, Any]:
+    """Return for these cancelled jobs the failure further up their chain, if there was one."""
+    events = db.with_ids(rows, ids).order_by().values_list("pk", "events")
+    return {pk: changes.failure_before(text) for pk, text in events}

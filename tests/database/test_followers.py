@@ -1,0 +1,363 @@
+"""Jobs that are dispatched with `after`: when they start, what they read, and what is kept."""
+
+import json
+from io import StringIO
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import DatabaseError, transaction
+
+from django_leasequeue import Concurrency, Group, chain, run_job
+from django_leasequeue.exceptions import JobGone, JobNotRunnable, JobWasCancelled
+from django_leasequeue.jobs import followers, groups
+from django_leasequeue.models import Dependency, GroupWait, Job
+from django_leasequeue.monitoring import figures
+from django_leasequeue.outcomes import Failed, Succeeded
+from django_leasequeue.states import AWAITS_JOBS
+from django_leasequeue.testing import run_jobs
+from django_leasequeue.worker.child import background
+from tests.factories import JobFactory
+from tests.job_rows import claim, ending_after, ids, row, statements, temporary_task
+from tests.tasks import add, fail
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+SUCCEEDED, FAILED = Succeeded("7"), Failed({"message": "as asked"})
+
+
+@pytest.fixture
+def collect():
+    with temporary_task(
+        lambda context: context.results(), name="tests.collect", takes_context=True
+    ) as task:
+        yield task
+
+
+@pytest.fixture(params=["jobs", "group"])
+def two(request):
+    """Two pending jobs, as `after` names them."""
+    jobs = [add.using(group="g").dispatch(number, 0).job for number in (1, 2)]
+    return jobs if request.param == "jobs" else Group("g")
+
+
+def follow(after, **options):
+    return add.using(after=after, **options).dispatch(1, 2).job
+
+
+def dispatch(specs):
+    return [job for job, _ in Job.objects.dispatch_many(specs)]
+
+
+def links(count):
+    return dispatch(chain(*[add.spec(1, 2)] * count))
+
+
+def end(held, outcome=SUCCEEDED):
+    """Settle a job and look as its worker does, without a sweep."""
+    Job.objects.settle([(held, outcome)])
+    seen = groups.GroupState(backlog=followers.Backlog(ended={held.id}))
+    return Job.objects.start_after_groups(seen).started
+
+
+def state(job):
+    values = row(job)
+    return "blocked" if values["blocked"] == AWAITS_JOBS else values["status"]
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_it_starts_after_the_last_success(two, order):
+    job = follow(two)
+    first, second = claim()[::order]
+    assert (end(first), claim()) == (0, [])
+    assert job.why()[0].data == {"left": 1, "job": second.id, "failed": None}
+    assert (end(second), ids(claim())) == (1, [job.pk])
+    assert not GroupWait.objects.exists()
+    assert [one.kind for one in job.timeline()[:2]] == ["dispatched", "unblocked"]
+
+
+def test_the_first_failure_cancels_it(two):
+    job = follow(two)
+    first, _ = claim()
+    end(first, FAILED)
+    sentence = f"Cancelled because job {first.id}, which it follows, has failed."
+    assert str(job.why()[0]) == str(job.timeline()[-1]) == sentence
+    with pytest.raises(JobWasCancelled, match=f"job {first.id}, which has failed"):
+        job.wait(0)
+
+
+def test_even_if_failed_waits_for_all_and_runs(two):
+    async def report(context):
+        return [
+            list(map(list, await context.apredecessors())),
+            await context.aresults(),
+        ]
+
+    with temporary_task(report, name="tests.report", takes_context=True) as task:
+        job, _ = task.using(after=two, even_if_failed=True).dispatch()
+        first, second = claim()
+        assert (end(second, FAILED), end(first)) == (0, 1)
+        run_jobs()
+    ended = [[first.id, "succeeded", 7], [second.id, "failed", None]]
+    assert job.wait(0) == [ended, [7, None]]
+
+
+def test_a_failed_attempt_is_no_failure():
+    job = follow(fail.using(max_attempts=2).dispatch())
+    run_jobs()
+    assert state(job) == "blocked"
+    run_jobs(through=600, raises=False)
+    assert state(job) == "cancelled"
+
+
+def test_the_dispatch_decides_about_jobs_that_have_ended():
+    for after in JobFactory(succeeded=True), Group("empty"), []:
+        assert state(follow(after)) == "pending"
+    assert state(follow(JobFactory(failed=True))) == "cancelled"
+
+
+def test_results_are_in_the_order_of_after(collect):
+    one, two, three = (add.dispatch(number, 0) for number in (1, 2, 3))
+    add.using(group="g").dispatch(4, 0)
+    job, _ = collect.using(
+        after=(three, Group("g"), one.job, two.job.pk, one)
+    ).dispatch()
+    alone, _ = collect.dispatch()
+    run_jobs()
+    assert (job.wait(0), alone.wait(0)) == ([3, 4, 1, 2], [])
+
+
+@pytest.mark.django_db(transaction=False)
+def test_chains_fan_out_and_in_inside_the_transaction_of_a_test(collect):
+    inner = chain(add.spec(2, 0), collect.spec())
+    *_, last = dispatch(
+        chain(add.spec(1, 0), [], [collect.spec(), *inner], collect.spec())
+    )
+    run_jobs()
+    assert row(last)["result"] == [[1], 2, [1, 2]]
+
+
+@pytest.mark.parametrize(
+    "verb, status",
+    [("cancel", "cancelled"), ("remove", "removed"), ("delete", "removed")],
+)
+def test_a_whole_chain_is_cancelled_and_names_the_first_job(verb, status):
+    first, *_, third, last = links(4)
+    cleanup = follow(last, even_if_failed=True)
+    getattr(Job.objects.filter(pk=first.pk), verb)()
+    if verb == "delete":
+        Job.objects.start_after_groups()
+    facts = {"job": first.pk, "status": status, "predecessor": third.pk}
+    assert last.timeline()[-1].data == facts
+    assert str(last.why()[0]).endswith(f"was {status}.")
+    assert ids(claim()) == [cleanup.pk]
+
+
+def test_a_worker_goes_on_where_a_look_ran_out_of_time(monkeypatch):
+    monkeypatch.setattr(followers, "ROWS", 2)
+    monkeypatch.setattr(groups, "CALLER_SECONDS", 0)
+    monkeypatch.setattr(background, "_FOLLOWER_SECONDS", 0)
+    others, (first, *_, last) = links(5), links(5)
+    first.cancel()
+    checker = background.GroupChecker("default")
+    checker.look()
+    assert state(last) == "blocked"
+    for _ in range(5):
+        checker.look()
+    assert (state(last), state(others[-1])) == ("cancelled", "blocked")
+
+
+def test_a_look_after_an_outcome_reads_no_other_followers(monkeypatch):
+    monkeypatch.setattr(followers, "ROWS", 2)
+    counts = []
+    for length in 3, 12:
+        Job.objects.all().delete()
+        links(length)
+        [held] = claim()
+        with statements() as seen:
+            assert end(held) == 1
+        counts.append(len(seen))
+    assert counts[0] == counts[1]
+
+
+def test_a_cancelled_or_superseded_follower_stays_cancelled():
+    first, key = JobFactory(), Concurrency("k", supersedes=True)
+    follow(first).cancel()
+    _, newer = follow(first, concurrency=key), follow(first, concurrency=key)
+    end(*claim())
+    assert ids(claim()) == [newer.pk]
+    assert not GroupWait.objects.exists()
+
+
+def test_a_follower_expires_as_it_waits_and_cancels_the_rest_of_its_chain():
+    job = follow(add.using(delay=120).dispatch(1, 2), expires=60)
+    last = follow(job)
+    assert len(run_jobs(through=600)) == 1
+    assert job.why()[0].data["reason"] == "expired"
+    assert last.why()[0].data["job"] == job.pk
+    assert not GroupWait.objects.exists()
+
+
+def test_nothing_else_starts_it():
+    job = follow(JobFactory(leased=True), delay=60)
+    Job.objects.filter(pk=job.pk).run_now()
+    Job.objects.filter(pk=job.pk).change(queue="night", args=[3, 4])
+    with pytest.raises(JobNotRunnable, match="jobs that it follows"):
+        run_job(job.pk)
+    assert claim() == []
+    assert {one.name: one.blocked for one in figures("default").queues}["night"] == 1
+    # The waits that release 0.1.0 reads.
+    assert not GroupWait.objects.filter(group__gt="").exists()
+
+
+# Retries by hand, and dedup ids
+
+
+def test_a_retried_chain_runs_in_order():
+    jobs = links(3)
+    end(*claim(), FAILED)
+    jobs[1].retry()
+    assert state(jobs[1]) == "cancelled"
+    Job.objects.all().retry()
+    for job in jobs:
+        [held] = claim()
+        assert held.id == job.pk
+        end(held)
+
+
+def test_a_follower_that_regains_its_dedup_id_waits_again():
+    job = follow(JobFactory(), dedup="a")
+    job.cancel()
+    add.using(dedup="a").dispatch(1, 2).job.cancel()
+    job.retry()
+    assert state(job) == "blocked"
+
+
+def test_a_follower_that_has_run_is_retried_without_its_predecessor(collect):
+    first, plain, reader = dispatch(
+        chain(add.spec(1, 2), [add.spec(1, 2), collect.spec()])
+    )
+    run_jobs()
+    Job.objects.filter(pk=first.pk).remove()
+    Job.objects.all().retry()
+    run_jobs(raises=False)
+    assert state(plain) == "succeeded"
+    assert row(reader)["errors"][-1]["exception_class"].endswith("JobGone")
+
+
+def test_it_snoozes_while_a_predecessor_is_run_again(two, collect):
+    job, _ = collect.using(after=two, priority=1).dispatch()
+    for held in claim():
+        end(held)
+    Job.objects.filter(pk=held.id).retry()
+    assert run_jobs(through=60)[0].word == "snoozed"
+    assert job.wait(0) == [7, 2]
+
+
+def test_it_follows_the_holder_of_a_dedup_id(collect):
+    add.using(dedup="a").dispatch(5, 0)
+    stages = add.using(dedup="a").spec(1, 0), collect.using(dedup="b").spec()
+    _, job = dispatch(chain(*stages))
+    assert not collect.using(dedup="b", after=add.dispatch(9, 0)).dispatch().added
+    run_jobs()
+    assert job.wait(0) == [5]
+
+
+# Retention
+
+
+def test_results_are_kept_until_the_follower_has_ended(two, collect, settings):
+    settings.LEASEQUEUE = {"RETENTION": 0}
+    job, _ = collect.using(after=two).dispatch()
+    plain = JobFactory()
+    Job.objects.settle([(held, SUCCEEDED) for held in claim()])
+    assert row(plain) is None
+    assert Job.objects.prune(dry_run=True) == Job.objects.prune() == {}
+    assert len(Job.objects.group("g").remove().busy) == 2
+    run_jobs()
+    assert job.wait(0) == [7, 7]
+    assert Job.objects.prune() == {"succeeded": 3}
+    assert not Dependency.objects.exists()
+
+
+def test_a_predecessor_is_removed_together_with_its_follower():
+    follow(JobFactory(succeeded=True))
+    done = Job.objects.all().remove()
+    assert (len(done.removed), done.busy) == (2, set())
+
+
+# Errors
+
+
+@pytest.mark.parametrize(
+    "options, error, message",
+    [
+        ({"after": "g"}, TypeError, r"pass Group\('g'\)"),
+        ({"after": True}, TypeError, "not bool"),
+        ({"after": add}, TypeError, "not Task"),
+        ({"after": 2**63}, ValueError, "id of a job"),
+        ({"after": 2**62}, JobGone, "not in the table"),
+        ({"after": add.spec(1, 2)}, ValueError, "predecessor first"),
+        ({"after": Group("g"), "group": "g"}, ValueError, "itself"),
+        ({"after": 1, "after_group": "g"}, ValueError, "not both"),
+        ({"even_if_failed": True}, ValueError, "needs after"),
+        ({"after": 1, "even_if_failed": "no"}, TypeError, "True or False"),
+    ],
+)
+@pytest.mark.django_db(transaction=False)
+def test_wrong_options_store_nothing(options, error, message):
+    with pytest.raises(error, match=message):
+        add.using(**options).dispatch(1, 2)
+    with pytest.raises(error, match=message):
+        dispatch([add.spec(1, 2), add.using(**options).spec(1, 2)])
+    assert not Job.objects.exists()
+
+
+def test_wrong_groups_stages_and_databases():
+    with pytest.raises(ValueError, match="label"):
+        Group("")
+    with pytest.raises(TypeError, match=r"task\.spec"):
+        chain(add)
+    with pytest.raises(ValueError, match="of database 'default'"):
+        follow(JobFactory(), database="other")
+
+
+def test_a_look_that_ends_at_any_statement_loses_nothing():
+    good, bad = follow(JobFactory()), follow(JobFactory())
+    Job.objects.settle(list(zip(claim(), [SUCCEEDED, FAILED], strict=True)))
+    for passed in range(50):
+        try:
+            with ending_after(passed):
+                Job.objects.start_after_groups()
+            break
+        except DatabaseError:
+            blocked = Job.objects.filter(blocked=AWAITS_JOBS)
+            assert blocked.count() == GroupWait.objects.count()
+    assert (state(good), state(bad)) == ("pending", "cancelled")
+
+
+# Other ways in
+
+
+def test_immediate(settings, collect):
+    settings.LEASEQUEUE = {"IMMEDIATE": True}
+    jobs = dispatch(chain(add.spec(1, 2), collect.spec(), fail.spec(), add.spec(1, 2)))
+    assert (jobs[1].result, jobs[3].status) == ([3], "cancelled")
+    with transaction.atomic():
+        job, _ = collect.using(after=Group("g")).dispatch()
+        add.using(group="g").dispatch(2, 2)
+    assert job.wait(0) == [4]
+
+
+def test_the_command_line():
+    def jobs(*arguments):
+        call_command("jobs", *arguments, stdout=(out := StringIO()))
+        return out.getvalue()
+
+    first, _ = JobFactory(group="g"), JobFactory(group="g", succeeded=True)
+    job = follow([first, Group("g")])
+    assert f"{first.pk}, 'g'" in jobs("show", job.pk)
+    assert json.loads(jobs("show", first.pk, "--json"))["followers"] == [job.pk]
+    assert "ended: 1 of 2." in jobs("group", "g")
+    assert json.loads(jobs("group", "g", "--json"))["followers"][0]["id"] == job.pk
+    with pytest.raises(CommandError, match="group"):
+        jobs("group", "")
