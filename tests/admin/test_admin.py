@@ -133,7 +133,7 @@ def test_nothing_that_a_strict_content_security_policy_refuses(admin_client):
         assert not re.search(r"<style|\sstyle=|\son[a-z]+=|javascript:", html), url
 
 
-def test_nobody_changes_anything(admin_client):
+def test_no_user_changes_anything(admin_client):
     """Not even a superuser: jobs are made by dispatches and changed by workers."""
     job, worker = JobFactory(), make_worker()
     for url, pk in ((JOBS, job.pk), (WORKERS, worker.pk)):

@@ -148,7 +148,7 @@ def test_arguments_of_a_schedule(client, user):
     assert Schedule.objects.get().args == ["4111-1111"]
 
 
-def test_nobody_finds_out_arguments_of_a_schedule_by_a_filter(client, user):
+def test_no_user_finds_out_arguments_of_a_schedule_by_a_filter(client, user):
     a_schedule(every(hours=1, args=["4111-1111"]))
     allow(user, "view_schedule")
     for name in ("args", "kwargs", "options"):

@@ -237,7 +237,7 @@ def test_176_twice(admin_client):
     assert len(logged()) == 1
 
 
-def test_178_what_changes_while_somebody_reads_the_page(admin_client):
+def test_178_what_changes_while_a_user_reads_the_page(admin_client):
     """Case 178: one that is gone or has ended meanwhile stops none of the others."""
     gone, ended, other = JobFactory.create_batch(3)
     html = asked(
@@ -337,7 +337,7 @@ def test_as_many_as_there_may_be_go_through_the_form(admin_client):
     "ids",
     ["", "a", "1,", "1;2", "0", "-1", "9" * 30, ",".join(map(str, range(20_000)))],
 )
-def test_a_form_that_nobody_was_given(admin_client, ids):
+def test_a_form_that_the_admin_never_served(admin_client, ids):
     html = asked(admin_client, "cancel", JobFactory())
     assert admin_client.post(JOBS, {**fields(html), "jobs": ids}).status_code == 400
     assert states() == ["pending"]
@@ -449,7 +449,7 @@ def test_to_act_is_not_to_look(client, user):
     assert states() == ["pending"]
 
 
-def test_nobody_acts_by_a_link_or_from_another_site(admin_user):
+def test_no_user_acts_by_a_link_or_from_another_site(admin_user):
     """A GET changes nothing; a POST needs the page's token."""
     client = Client(enforce_csrf_checks=True)
     client.force_login(admin_user)
@@ -466,7 +466,7 @@ def test_nobody_acts_by_a_link_or_from_another_site(admin_user):
     assert states() == ["cancelled"]
 
 
-def test_nobody_edits_or_deletes_a_job(admin_client):
+def test_no_user_edits_or_deletes_a_job(admin_client):
     """Least of all one that runs: no form, no action and no address does."""
     for job in (JobFactory(leased=True), JobFactory(failed=True)):
         url = f"{JOBS}{job.pk}/"

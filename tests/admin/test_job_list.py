@@ -138,7 +138,7 @@ def test_looking_only_reads(admin_client, query):
             assert "FOR UPDATE" not in sql
 
 
-def test_list_of_more_than_anybody_turns_over(admin_client, monkeypatch):
+def test_list_of_more_pages_than_a_user_turns(admin_client, monkeypatch):
     """Rows beyond the newest are neither counted nor paged to; a line says that there are more."""
     monkeypatch.setattr(base, "MOST", 5)
     monkeypatch.setattr(JobAdmin, "list_per_page", 2)
@@ -222,7 +222,7 @@ def test_queues_are_read_step_by_step(monkeypatch):
         "e=1",
     ],
 )
-def test_addresses_that_nobody_linked_to(admin_client, query):
+def test_addresses_that_no_page_links_to(admin_client, query):
     """A list, or Django's page about it: never a server error, whatever the database says."""
     JobFactory()
     response = admin_client.get(f"{JOBS}?{query}", follow=True)

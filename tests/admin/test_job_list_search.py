@@ -45,7 +45,9 @@ def test_arguments_are_searched_among_the_first_of_the_list(admin_client, monkey
     assert "Looked into the arguments of the first 2 only." in html
 
 
-def test_nobody_searches_what_they_may_not_see(admin_client, client, django_user_model):
+def test_no_user_searches_what_they_may_not_see(
+    admin_client, client, django_user_model
+):
     """Neither without the permission, nor of a task that hides any, nor by a filter."""
     from tests.tasks import add
 

@@ -264,7 +264,7 @@ def test_errors_are_shown_newest_first_with_tracebacks(admin_client):
         [{"exception_class": "A", "message": "\ud800 half", "traceback": "\ud800"}],
     ],
 )
-def test_errors_that_nobody_of_ours_wrote(admin_client, errors):
+def test_errors_that_other_code_wrote(admin_client, errors):
     """Case 174: shown as they are, since only a page that renders can be acted on."""
     job = JobFactory(errors=errors)
     assert line_of(page_of(admin_client, job), "errors")

@@ -74,7 +74,7 @@ def test_delete(admin_client):
     assert not LogEntry.objects.filter(action_flag=CHANGE).exists()
 
 
-def test_178_a_job_that_is_claimed_while_somebody_reads_the_page(admin_client):
+def test_178_a_job_that_is_claimed_while_a_user_reads_the_page(admin_client):
     """It is not deleted; and one that has ended meanwhile is not released."""
     job, other = JobFactory(priority=1), JobFactory(leased=True)
     deleting = asked(admin_client, "remove", job)

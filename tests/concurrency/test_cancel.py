@@ -23,7 +23,7 @@ def cancel(*jobs):
 
 
 @one_lock
-def test_case_178_a_locked_row_stops_nobody():
+def test_case_178_a_locked_row_holds_up_no_other_row():
     """500 are chosen: one is locked, one is removed meanwhile, one has just ended."""
     Job.objects.bulk_create(
         Job(task="t", queue="q", run_at=DatabaseNow(), created_at=DatabaseNow())

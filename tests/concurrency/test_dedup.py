@@ -307,7 +307,7 @@ def test_a_slow_caller_does_not_hold_up_other_outcomes(work):
 
 
 @with_row_locks
-def test_a_skip_waits_for_nobody():
+def test_a_skip_waits_for_no_lock():
     """A holder that another transaction has locked answers, too; only the count is left out."""
     first = dispatch("k").job
     # A wait would last longer than the test does.
@@ -546,7 +546,7 @@ def test_two_batches_over_the_same_ids_in_opposite_orders(kind, inside):
 @pytest.mark.parametrize(
     "state", [{"succeeded": True}, {}], ids=["finished", "pending"]
 )
-def test_a_batch_waits_for_nobody_elses_rows(state, inside):
+def test_a_batch_waits_for_no_rows_of_other_callers(state, inside):
     """In a table of few rows, where to read them all would seem cheap."""
     keys = [f"k{number}" for number in range(20)]
     for key in keys:

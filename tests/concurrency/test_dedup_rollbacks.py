@@ -28,7 +28,7 @@ class ChangedMind(Exception):
     pass
 
 
-def test_one_job_an_id_whoever_rolls_back():
+def test_one_job_an_id_whichever_caller_rolls_back():
     """Each id is wanted by several; a third of the transactions come to nothing."""
 
     def call(number):

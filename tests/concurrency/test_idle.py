@@ -116,7 +116,7 @@ def test_a_resume_wakes_it(idle):
     runs(process, job)
 
 
-def test_without_notify_nobody_listens(worker_process):
+def test_without_notify_no_worker_listens(worker_process):
     if connection.vendor != "postgresql":
         pytest.skip("no other database tells")
     off = {**SETTINGS, "NOTIFY": False, "POLL_INTERVAL": 0.05}

@@ -33,7 +33,7 @@ def settle(*held, outcome=SUCCEEDED):
 
 
 @one_lock
-def test_178_a_locked_row_stops_nobody():
+def test_178_a_locked_row_holds_up_no_other_row():
     """Nor is its lock waited for, which may be its worker's."""
     held, *others = JobFactory.create_batch(3, leased=True)
     with locked([held]):

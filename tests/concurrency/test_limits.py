@@ -171,7 +171,7 @@ def test_a_renewal_on_its_way_keeps_the_slot():
 
 
 @with_row_locks
-def test_the_next_one_may_try_while_somebody_has_the_first_locked():
+def test_the_next_one_may_try_while_a_session_has_the_first_locked():
     """A caller that looks at a job in a long transaction does not hold up its key."""
     _, second, third = keyed(3)
     [held] = claim(1)

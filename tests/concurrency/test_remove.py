@@ -21,7 +21,7 @@ def remove(*jobs):
 
 
 @one_lock
-def test_178_a_locked_row_stops_nobody():
+def test_178_a_locked_row_holds_up_no_other_row():
     """Nor is its lock waited for."""
     held, *others = JobFactory.create_batch(3, failed=True)
     with locked([held]):

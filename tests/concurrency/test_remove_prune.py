@@ -269,7 +269,7 @@ def test_locked_rows_are_left():
 @pytest.mark.skipif(
     "connection.vendor != 'mysql'", reason="elsewhere an entry of an index has no lock"
 )
-def test_an_id_that_somebody_was_told_is_taken():
+def test_an_id_that_a_caller_was_told_is_taken():
     """InnoDB locks its entry until their transaction ends: that row is left, others go."""
     old(dedup_id="a", dedup_hold="finished")
     old(dedup_id="b", dedup_hold="finished")

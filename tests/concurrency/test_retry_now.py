@@ -16,7 +16,7 @@ def run_now(*jobs):
 
 
 @pytest.mark.skipif(settings.DATABASE == "sqlite", reason="one lock for the whole file")
-def test_178_a_locked_row_stops_nobody():
+def test_178_a_locked_row_holds_up_no_other_row():
     """Nor is its lock waited for."""
     held, *others = JobFactory.create_batch(3, scheduled=True)
     with locked([held]):

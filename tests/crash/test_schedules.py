@@ -12,7 +12,7 @@ from tests.processes import ROOT
 from tests.scheduling import HALF, SECOND, STEP, a_schedule, tick
 
 
-def test_130_one_job_of_each_tick_whoever_is_killed():
+def test_130_one_job_of_each_tick_whichever_worker_is_killed():
     """Case 130; eight processes and a minute are `python -m benchmarks.ticking`'s."""
     # Some ticks are past, so that there is work from the first kill on.
     rule = every(seconds=1, missed="all", overlap="allow", args=[1, 2])

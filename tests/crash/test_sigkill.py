@@ -66,7 +66,7 @@ def test_a_job_that_was_killed_in_its_run_does_not_expire(worker, announcement):
     assert (row(waited)["status"], row(waited)["claims"]) == (Status.CANCELLED, 0)
 
 
-def test_a_killed_childs_job_is_pending_before_anybody_takes_it(worker, announcement):
+def test_a_killed_childs_job_is_pending_before_a_worker_claims_it(worker, announcement):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     # Patient, since on a machine under load the row may be given back only after a while.
     process = worker("--processes=1", "--stop-after=1", "--shutdown-timeout=600")

@@ -85,7 +85,7 @@ def test_a_success_is_stored_with_what_the_task_wrote():
     assert (job.status, job.attempts) == (Status.SUCCEEDED, 1)
 
 
-def test_nobody_sees_either_before_the_commit(second_connection):
+def test_no_other_session_sees_either_before_the_commit(second_connection):
     def look_then_settle(job, outcome):
         settled = settle(job, outcome)
         with second_connection.cursor() as cursor:
@@ -237,7 +237,7 @@ def test_the_only_write_lock_is_taken_before_the_task_begins(mode, monkeypatch):
 
 
 @pytest.mark.skipif(not ROW_LOCKS, reason="no rows are locked on SQLite")
-def test_a_row_that_somebody_holds_locked_is_waited_for(monkeypatch):
+def test_a_row_that_another_session_has_locked_is_waited_for(monkeypatch):
     seen = []
 
     def look(job, outcome):

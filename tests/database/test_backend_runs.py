@@ -378,7 +378,7 @@ def test_a_run_whose_worker_was_lost():
     assert result.return_value["attempt"] is True
 
 
-def test_an_expired_lease_is_running_until_somebody_takes_the_job():
+def test_an_expired_lease_is_running_until_a_worker_claims_the_job():
     result = tasks.answer.enqueue()
     claim()
     end_leases(Job.objects)
@@ -397,7 +397,7 @@ def test_a_list_of_workers_that_was_cut():
     assert set(result.worker_ids) == {"host:123"}
 
 
-def test_what_somebody_broke_by_hand_can_be_shown():
+def test_what_was_broken_by_hand_can_be_shown():
     job = JobFactory()
     Job.objects.update(args="no list", errors=[1, {}])
     result = default_task_backend.get_result(str(job.pk))

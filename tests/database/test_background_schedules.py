@@ -117,7 +117,7 @@ def at_it(name):
 @pytest.mark.skipif(
     not connection.features.has_select_for_update, reason="has no row locks"
 )
-def test_nobody_waits_for_one_that_somebody_is_at(ticker, monkeypatch):
+def test_no_worker_waits_for_a_locked_schedule(ticker, monkeypatch):
     """Neither to say that its code has it still nor to change it."""
     task = registry.get("tests.tasks.add")
     rules = {name: every(hours=1, args=[1, 2], name=name) for name in ("a", "b")}
@@ -144,7 +144,7 @@ def test_nobody_waits_for_one_that_somebody_is_at(ticker, monkeypatch):
 @pytest.mark.skipif(
     not connection.features.has_select_for_update, reason="has no row locks"
 )
-def test_while_somebody_is_at_one_it_asks_less_and_less_often(ticker, monkeypatch):
+def test_while_a_schedule_is_locked_it_asks_less_and_less_often(ticker, monkeypatch):
     monkeypatch.setattr(scheduler.random, "uniform", lambda low, high: high)
     schedule = a_schedule(ago=STEP + HALF)
     with at_it("s"):
@@ -211,7 +211,7 @@ def test_older_code_leaves_a_new_task_to_others(ticker):
         assert len(tick(schedule).jobs) == 1
 
 
-def test_an_outage_is_nobodys_problem(ticker, monkeypatch):
+def test_an_outage_is_no_problem_of_a_schedule(ticker, monkeypatch):
     a_schedule(ago=STEP + HALF)
     error = connection_lost()
 

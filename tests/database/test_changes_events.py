@@ -168,7 +168,7 @@ def test_the_newest_are_kept():
 @pytest.mark.parametrize(
     "text", ["", "{", "null\n7\n[]\n{}", '{"kind": 7}', "[" * 9999]
 )
-def test_what_nobody_of_ours_wrote(text):
+def test_what_other_code_wrote(text):
     assert changes.read(text) == [] == changes.read(None)
 
 

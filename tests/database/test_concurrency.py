@@ -134,7 +134,7 @@ def test_163_many_ready_jobs_run_one_at_a_time():
         settle(held)
 
 
-def test_full_keys_hold_up_nobody_in_their_queue():
+def test_full_keys_hold_up_no_other_job_in_their_queue():
     """However many there are, a claim of one finds the free job behind them."""
     several(120)
     free = JobFactory()
@@ -257,7 +257,7 @@ def test_050_a_lease_that_is_past_frees_the_slot_once():
     assert {row(job)["status"] for job in jobs} == {"pending"}
 
 
-def test_a_lease_that_is_past_frees_the_slot_of_a_queue_that_nobody_takes():
+def test_a_lease_that_is_past_frees_the_slot_of_a_queue_that_no_worker_takes():
     """Recovery of its job is for workers of its queue; its key is not only theirs."""
     keyed(queue="deserted")
     [_] = claim()
@@ -359,7 +359,7 @@ def test_a_more_urgent_newcomer_goes_first():
 # --- The worker's looks
 
 
-def test_what_nobody_has_called_is_found():
+def test_a_job_that_was_never_woken_is_found():
     """As if the worker had died between its commit and the call."""
     first, second = several(2)
     claim()
@@ -370,7 +370,7 @@ def test_what_nobody_has_called_is_found():
     assert blocked(second) == [0]
 
 
-def test_what_waits_in_a_queue_that_nobody_takes_hides_no_other():
+def test_what_waits_in_a_queue_that_no_worker_takes_hides_no_other():
     """Its job allows one at a time, so that nothing is free for it; the others allow three."""
     keyed(queue="z", limit=3)
     claim()
@@ -413,7 +413,7 @@ def test_a_look_without_any_keys_is_two_statements():
 
 
 @pytest.mark.parametrize("others", [0, 3])
-def test_slots_that_somebody_has_removed_are_made_again(others, monkeypatch):
+def test_removed_slots_are_made_again(others, monkeypatch):
     """With those who have them, wherever their keys are among the others."""
     monkeypatch.setattr(slots, "KEYS", 2)
     running, waiting = several(2, "m", limit=1)
@@ -435,7 +435,7 @@ def test_slots_that_somebody_has_removed_are_made_again(others, monkeypatch):
     assert ids(claim())[-1:] == [waiting.pk]
 
 
-def test_slots_that_nobody_uses_are_removed(monkeypatch):
+def test_unused_slots_are_removed(monkeypatch):
     for key in "abc":
         keyed(key)
     [held, other, waited_for] = claim()
@@ -513,7 +513,7 @@ def test_claim_says_whether_there_were_keys():
 @pytest.mark.parametrize(
     "noted", [None, 7, "x", [1], [[1]], [["a", "b"]], [[1, 2, 3]], {"a": 1}], ids=str
 )
-def test_what_was_written_by_hand_is_nobody_s_slot(noted):
+def test_what_was_written_by_hand_takes_no_slot(noted):
     job = keyed()
     Slots.objects.create(key="k", holders=noted or [], used_at=DatabaseNow())
     assert ids(claim()) == [job.pk]

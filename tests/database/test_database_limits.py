@@ -73,7 +73,7 @@ def test_a_statement_that_does_not_end_is_cut_off():
             eventually(ended)
 
 
-def test_in_somebodys_transaction_nothing_is_changed():
+def test_in_a_callers_transaction_nothing_is_changed():
     with transaction.atomic(), TimeLimit("default"):
         assert connections["default"] not in database._prepared
 

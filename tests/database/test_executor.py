@@ -469,7 +469,7 @@ def test_an_abandoned_atomic_run_no_longer_says_anything_either(monkeypatch):
     assert working.words == {}
 
 
-def test_abandoning_may_leave_the_giving_back_to_somebody_else(announcement):
+def test_abandoning_may_leave_the_giving_back_to_the_supervisor(announcement):
     working = Working()
     for task in (tasks.announce_then_wait, worker_tasks.say_then_wait):
         task.dispatch(announcement.path)

@@ -129,7 +129,7 @@ def test_the_guard_refuses_what_it_is_for():
     assert row(job)["worker"] == "another worker"
 
 
-def test_the_guard_lets_through_what_harms_nobody():
+def test_the_guard_lets_through_harmless_writes():
     """Claims name pending rows, pruners final ones; other tables are no affair of it."""
     pending = JobFactory()
     Job.objects.filter(pk=pending.pk, status=Status.PENDING).update(priority=1)

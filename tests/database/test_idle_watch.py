@@ -58,7 +58,7 @@ def dispatch_elsewhere():
 
 
 @needs_mark
-def test_the_mark_differs_once_somebody_has_written(second_connection):
+def test_the_mark_differs_once_another_session_has_written(second_connection):
     marks = db.ChangeDetector("default")
     former = unchanged_mark(marks)
     with second_connection.cursor() as cursor:
@@ -222,7 +222,7 @@ def test_the_bell_of_each_database(settings, changes, settings_, expected):
 
 
 @pytest.mark.django_db(transaction=False)
-def test_in_somebodys_transaction_nothing_rings():
+def test_in_a_callers_transaction_nothing_rings():
     """Nothing of others can be seen in it, nor can others be told of what is in it."""
     bell = idle.idle_sleep(options(), Wakeup())
     assert type(bell).__name__ == "IdleSleep"

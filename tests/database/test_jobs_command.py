@@ -195,7 +195,7 @@ def test_show_leaves_out_what_the_task_hides(jobs):
         assert answer["result"] == answer["steps"][0]["result"] == "[hidden]"
 
 
-def test_show_of_what_nobody_of_ours_wrote(jobs):
+def test_show_of_what_other_code_wrote(jobs):
     """Case 174: broken JSON, unknown entries, a task that is gone."""
     for broken in ("{broken", "7", "[7, {}]", '"text"'):
         job = JobFactory(failed=True, task="shop.gone")

@@ -179,7 +179,7 @@ def test_even_an_error_of_its_own_does_not_end_it(kept, failures):
     eventually(lambda: kept.events.of("renewed"))
 
 
-def test_a_lease_that_somebody_else_has_is_told_as_lost(kept):
+def test_a_lease_that_another_worker_has_is_told_as_lost(kept):
     mine, stolen = JobFactory(leased=True), JobFactory(leased=True)
     kept.hold(mine, stolen)
     [(_, child, token, ids, why)] = eventually(lambda: kept.events.of("lost"))
@@ -210,7 +210,7 @@ def test_a_lease_that_is_past_is_lost_once_another_worker_has_it(kept, monkeypat
     eventually(lambda: kept.events.of("lost"))
 
 
-def test_what_somebody_leaves_is_given_back_and_others_keep_theirs(kept):
+def test_what_a_child_leaves_is_given_back_and_others_keep_theirs(kept):
     left, others = JobFactory(leased=True), JobFactory(leased=True)
     kept.hold(left)
     kept.hold(others, child="sibling")

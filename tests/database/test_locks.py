@@ -146,7 +146,7 @@ def test_wait_for_waits(row_locks, second_connection):
 
 
 @transactional
-def test_write_transaction_keeps_everybody_out(second_connection):
+def test_write_transaction_keeps_other_writers_out(second_connection):
     """On SQLite from its start, so that what it reads can't change before it writes."""
     if connection.features.has_select_for_update:
         pytest.skip("only where there is one lock for all")
@@ -161,7 +161,7 @@ def test_write_transaction_keeps_everybody_out(second_connection):
 
 
 @transactional
-def test_write_transaction_keeps_nobody_out(row_locks, second_connection):
+def test_write_transaction_keeps_no_writer_out(row_locks, second_connection):
     job = JobFactory()
     with db.write_transaction(rows()):
         assert not db.keeps_others_out("default")

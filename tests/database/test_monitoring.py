@@ -93,7 +93,7 @@ def test_a_ready_job_has_waited_for_long():
     assert problems() == []
 
 
-def test_nobody_takes_a_queue():
+def test_no_worker_takes_a_queue():
     JobFactory(queue="mail")
     JobFactory(queue="later", scheduled=True)
     assert problems() == ["workers"]
@@ -121,7 +121,7 @@ def test_workers_have_vanished():
     assert problems(max_silent=0) == ["silent"]
 
 
-def test_it_is_not_well_because_nobody_looked(monkeypatch):
+def test_it_is_not_well_because_nothing_was_checked(monkeypatch):
     """What figures leave out or count no further is judged all the same."""
     limit_figures(
         monkeypatch, MOST_QUEUES=1, MOST_COUNTED=2, MOST_KINDS=1, MOST_WORKERS=2

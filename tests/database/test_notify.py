@@ -57,7 +57,7 @@ def heard(line):
 # --- The triggers
 
 
-def test_a_dispatch_tells_who_waits_and_nobody_else(line):
+def test_a_dispatch_tells_only_waiting_workers(line):
     add.dispatch(1, 2)
     assert heard(line) == 0
     line.wait()
@@ -82,7 +82,7 @@ def test_in_a_transaction_it_tells_at_the_commit(line):
     assert heard(line) == 1
 
 
-def test_a_rollback_tells_nobody(line):
+def test_a_rollback_tells_no_worker(line):
     line.wait()
     with contextlib.suppress(ZeroDivisionError), transaction.atomic():
         add.dispatch(1, 2)
@@ -268,7 +268,7 @@ def test_what_came_since_the_look_ends_the_next_sleep_at_once(listener):
     assert listener._unheeded == 0
 
 
-def test_a_dispatch_that_saw_nobody_wait_is_looked_for_again(listener):
+def test_a_dispatch_that_saw_no_worker_wait_is_looked_for_again(listener):
     """The lost wake-up: it looks who waits, then one waits and looks, then it commits."""
     with transaction.atomic():
         add.dispatch(1, 2)

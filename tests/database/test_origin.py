@@ -31,7 +31,7 @@ def origin_of(job):
     return job.dispatched_by
 
 
-def test_nobody_said():
+def test_no_origin_was_named():
     """A row that costs nothing for it."""
     assert origin_of(add.dispatch(1, 2).job) is None
 

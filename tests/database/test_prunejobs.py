@@ -57,7 +57,7 @@ def test_of_one_queue_and_database(said):
     assert (Job.objects.count(), Job.objects.using("other").count()) == (1, 0)
 
 
-def test_a_queue_that_is_nobodys_is_asked_about(said, settings):
+def test_an_unknown_queue_is_asked_about(said, settings):
     with pytest.raises(CommandError, match=r"names the queue 'mial' .* Misspelt"):
         said("--queue=mial")
     settings.LEASEQUEUE = {"QUEUES": {"mial": {}}}

@@ -161,7 +161,7 @@ def test_a_paused_queue_is_as_good_as_excluded(queues, exclude, taken):
     assert found == [name for name in taken if name == "mail"]
 
 
-def test_a_pause_that_is_not_committed_yet_stops_nobody(second_connection):
+def test_a_pause_that_is_not_committed_yet_stops_no_worker(second_connection):
     """A claim neither waits for it nor heeds it."""
     if second_connection.vendor == "sqlite":
         pytest.skip("no other connection can write there")
@@ -178,7 +178,7 @@ def test_a_pause_that_is_not_committed_yet_stops_nobody(second_connection):
         second_connection.set_autocommit(True)
 
 
-def test_nobody_sleeps_until_a_job_of_a_paused_queue_is_due():
+def test_no_worker_sleeps_until_a_job_of_a_paused_queue_is_due():
     JobFactory(queue="mail")
     JobFactory(queue="mail", suspect=1)
     JobFactory(queue="mail", scheduled=True, priority=1)

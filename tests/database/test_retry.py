@@ -212,7 +212,7 @@ def test_the_holder_of_its_id_keeps_it(hold):
     ],
     ids=["running", "lost", "removed", "window", "window and finished", "other task"],
 )
-def test_whoever_holds_it_by_its_own_rules(holder):
+def test_another_job_holds_the_id_by_its_own_rules(holder):
     old = JobFactory(failed=True, **QUEUED, released_dedup_id="k")
     new = JobFactory(**holder, dedup_id="k")
     before = table()
@@ -221,7 +221,7 @@ def test_whoever_holds_it_by_its_own_rules(holder):
 
 
 @pytest.mark.parametrize("state", STATES)
-def test_an_id_that_nobody_holds_comes_back(state):
+def test_an_id_that_no_job_holds_comes_back(state):
     """From a job that has it no longer by the rules, as a dispatch would take it."""
     old, new = taken_over(state)
     Job.objects.filter(pk=new.pk).update(

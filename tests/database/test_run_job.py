@@ -169,7 +169,7 @@ def test_a_job_that_there_is_not():
         run_job(gone_pk)
 
 
-def test_a_row_that_somebody_has_locked(monkeypatch):
+def test_a_row_that_another_session_has_locked(monkeypatch):
     """It is asked for again for a while."""
     if not connection.features.has_select_for_update:
         pytest.skip("no row locks")

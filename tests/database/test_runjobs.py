@@ -150,7 +150,7 @@ every_database = pytest.mark.django_db(transaction=True, databases=["default", "
 
 
 @every_database
-def test_a_drain_of_nobodys_queues_alone_is_an_error(capsys, settings):
+def test_a_drain_of_only_unknown_queues_is_an_error(capsys, settings):
     """Such as a misspelt one: it would end at once, as if all were done."""
 
     def drain_here(*arguments):
@@ -179,7 +179,7 @@ def test_a_worker_without_any_task_is_refused(monkeypatch, skip_checks):
 
 
 @every_database
-def test_queues_that_are_nobodys_are_told_once(settings, caplog):
+def test_unknown_queues_are_told_once(settings, caplog):
     settings.LEASEQUEUE = {**SETTINGS, "QUEUES": {"set": {"LEASE": 600}}}
     JobFactory(queue="used", scheduled=True)
     queues = "--queues=default,used,set,defualt,mial"

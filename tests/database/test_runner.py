@@ -110,7 +110,7 @@ def test_case_076_any_error_text_is_stored(message):
     assert 0 < len(job.errors[0]["message"]) <= 2_000
 
 
-def test_case_079_unknown_tasks_wait_fail_and_block_nobody():
+def test_case_079_unknown_tasks_wait_fail_and_block_no_other_job():
     names = ["tests.renamed", "no.such.module.job", "os.path", "__main__.job"]
     for name in names:
         make(task=name)

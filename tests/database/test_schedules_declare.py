@@ -108,7 +108,7 @@ def test_old_code_does_not_take_back_what_new_code_has_changed(code):
     assert get("only_old").next_tick is None
 
 
-def test_a_rollback_counts_once_nobody_has_the_newer_code(code):
+def test_a_rollback_counts_once_no_worker_has_the_newer_code(code):
     old, new = RULE, every(minutes=20, args=[1, 2])
     code(s=old)
     said()

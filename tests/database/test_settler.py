@@ -259,7 +259,7 @@ def test_004_passing_trouble_is_sat_out(settling, run, refuse, lines):
     assert [level for level, _ in lines()] == ["INFO"]
 
 
-def test_a_row_that_somebody_else_has_locked_is_tried_again(
+def test_a_row_that_another_session_has_locked_is_tried_again(
     settling, run, second_connection
 ):
     if not second_connection.features.has_select_for_update:

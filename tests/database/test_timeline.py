@@ -314,7 +314,7 @@ def test_superseded():
 @pytest.mark.parametrize(
     "errors", ["x", 7, {}, [None, 7, "x", []], [{"at": "2026-01-01", "times": 2}]]
 )
-def test_errors_that_nobody_of_ours_wrote(errors):
+def test_errors_that_other_code_wrote(errors):
     """Case 174: what can't be understood is told as it is."""
     job = JobFactory(succeeded=True, errors=errors, events='{"kind": "later"}\n{')
     assert kinds(job)[-1] == "succeeded"

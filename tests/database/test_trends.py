@@ -188,7 +188,7 @@ def test_history():
     assert "succeeded" not in told["hour"][57]
 
 
-def test_a_history_that_nobody_goes_on_with_has_a_gap():
+def test_a_history_that_no_worker_continues_has_a_gap():
     Tally.objects.create(minute=minute(20), succeeded=5)
     hour = history("default").hour
     assert not any(bar.counted for bar in hour[-15:])

@@ -33,7 +33,7 @@ def bearer(token, kind="Bearer"):
 
 
 @pytest.mark.parametrize("url", URLS)
-def test_nobody_else_may_ask(client, django_user_model, url):
+def test_no_other_client_may_ask(client, django_user_model, url):
     """Neither without a login, nor without the permission, nor by another token."""
     refused = [client.get(url)]
     for headers in (bearer(""), bearer(TOKEN[1:]), bearer(TOKEN, "Basic"), bearer("é")):
@@ -64,7 +64,7 @@ def test_a_token_is_for_the_views_that_have_one(client):
 
 
 @pytest.mark.parametrize("token", ["", "short", "x" * 15, 7, b"x" * 32])
-def test_a_token_that_anybody_could_guess(token):
+def test_a_token_that_is_easy_to_guess(token):
     """Above all one that an environment variable should have held."""
     with pytest.raises(ImproperlyConfigured, match="at least 16"):
         HealthView.as_view(token=token)

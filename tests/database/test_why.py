@@ -122,7 +122,7 @@ def test_failed():
 
 
 @pytest.mark.parametrize("broken", [[], "text", [7], [{"message": 7}]])
-def test_failed_with_errors_that_nobody_of_ours_wrote(broken):
+def test_failed_with_errors_that_other_code_wrote(broken):
     cause = only(JobFactory(failed=True, errors=broken), Kind.FAILED)
     assert cause.sentence.endswith("its error was not kept.")
 

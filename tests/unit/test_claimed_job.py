@@ -6,7 +6,7 @@ import uuid
 from django_leasequeue.jobs.claimed_job import new_token
 
 
-def test_a_token_is_nobody_elses():
+def test_a_token_is_unique():
     tokens = {new_token() for _ in range(10_000)}
     assert len(tokens) == 10_000
     assert {(token.version, token.variant) for token in tokens} == {(7, uuid.RFC_4122)}

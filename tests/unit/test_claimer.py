@@ -54,7 +54,7 @@ def test_a_slow_job_among_quick_ones_ends_it_until_some_quick_ones_later(after):
     assert forecast.ahead() >= 90
 
 
-def test_what_nobody_had_to_do_is_no_sign_of_slow_jobs(after):
+def test_idle_time_is_no_sign_of_slow_jobs(after):
     forecast = after(*[0.001] * 100)
     forecast._last_end -= 3600
     after(*[0.001] * 3, forecast=forecast)

@@ -53,7 +53,7 @@ def test_check_raises_once_the_lease_is_lost():
     assert caught.value.job_id == 7
 
 
-def test_a_lease_that_must_be_over_is_lost_though_nobody_could_tell(caplog):
+def test_a_lease_that_must_be_over_is_lost_though_the_supervisor_could_not_tell(caplog):
     """As after a suspend, when the task's thread is the first to run."""
     job = claimed(lease=300, buffer=30)
     context, running = context_of(job), HeldRuns()

@@ -52,7 +52,7 @@ def test_defaults_that_change_are_each_ones_own():
     assert made().errors == []
 
 
-def test_whoever_listens_to_the_constructor_is_told(told):
+def test_a_receiver_of_the_constructors_signals_is_told(told):
     """Then it is called, and makes the same."""
     one = made()
     assert told == [one]

@@ -52,7 +52,7 @@ def test_a_line_cut_in_two_is_one_message(ends):
         os.close(writing)
 
 
-def test_a_full_pipe_keeps_nobody_waiting_and_loses_nothing(ends):
+def test_a_full_pipe_blocks_no_sender_and_loses_nothing(ends):
     sender, receiver = ends
     sent = 0
     while sender.send({"n": sent}):

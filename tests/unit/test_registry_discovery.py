@@ -150,7 +150,7 @@ def test_task_modules_follow_apps_and_settings(settings):
     assert modules[-1] == "shop.jobs"
 
 
-def test_a_name_of_a_module_that_nobody_imported_yet(settings, package):
+def test_a_name_of_a_module_that_is_not_imported_yet(settings, package):
     """A web process knows only the tasks that it calls itself."""
     source = "from django_leasequeue import task\n@task\ndef run(): pass\n"
     package({"chores/__init__": source})

@@ -552,7 +552,7 @@ async def async_generator():
     ],
     ids=["generator", "async generator", "coroutine"],
 )
-def test_work_that_nobody_has_done_is_no_success(task, what):
+def test_work_that_was_never_done_is_no_success(task, what):
     outcome = run(task)
     assert isinstance(outcome, Failed)
     assert f"The task returned {what}" in outcome.error["message"]

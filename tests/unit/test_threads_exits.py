@@ -31,6 +31,6 @@ def test_what_is_printed_is_kept_and_nothing_else_awaited():
     assert (ended.returncode, ended.stdout, ended.stderr) == (7, "kept", "")
 
 
-def test_output_that_nobody_takes_keeps_no_process_alive():
+def test_unread_output_keeps_no_process_alive():
     """A copy of a worker, or one whose jobs don't end, would hang."""
     assert end("os.close(sys.stdout.fileno()); sys.stderr = None").returncode == 7

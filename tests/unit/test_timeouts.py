@@ -378,7 +378,7 @@ def work(seen):
         seen.append(error)
 
 
-def test_the_race_between_deadline_and_end_hits_nobody_else(deadlines, restless):
+def test_the_race_between_deadline_and_end_hits_no_other_run(deadlines, restless):
     """Blocks that end at their deadline, a little before and a little after."""
     struck, seen = 0, [0]
     for number in range(3000):
