@@ -127,8 +127,8 @@ def delay_after(backoff: Backoff, attempt: int) -> timedelta:
     elif isinstance(wait, timedelta):
         wait = min(wait, timedelta(seconds=LONGEST))
     try:
-        given: Any = wait
-        return timedelta(seconds=seconds(given, what="the wait"))
+        raw: Any = wait
+        return timedelta(seconds=seconds(raw, what="the wait"))
     except (TypeError, ValueError) as error:
         raise BrokenBackoff(backoff, attempt, str(error)) from error
 

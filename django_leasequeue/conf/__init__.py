@@ -119,7 +119,7 @@ conf = Conf()
 @lru_cache
 def of_project(key: str) -> Any:
     """Return the value of a key outside QUEUES; raise WrongSetting if unusable."""
-    setting, values = SETTINGS[key], given()
+    setting, values = SETTINGS[key], raw_settings()
     if key not in values:
         return setting.default
     return setting.read(f"LEASEQUEUE[{key!r}]", values[key])
@@ -133,20 +133,20 @@ def of_queue(key: str, queue: str | None) -> Any:
     `queue` None stands for a queue that QUEUES does not name.
     """
     where = f"LEASEQUEUE['QUEUES'][{queue!r}]"
-    own = as_dict(where, given_queues().get(queue, {}))
+    own = as_dict(where, raw_queues().get(queue, {}))
     if key not in own:
         return of_project(key)
     return SETTINGS[key].read(f"{where}[{key!r}]", own[key])
 
 
-def given() -> dict[str, Any]:
+def raw_settings() -> dict[str, Any]:
     """Return LEASEQUEUE as the project wrote it, {} without one."""
     return as_dict("LEASEQUEUE", getattr(project, "LEASEQUEUE", {}))
 
 
-def given_queues() -> dict[Any, Any]:
+def raw_queues() -> dict[Any, Any]:
     """Return LEASEQUEUE["QUEUES"] as the project wrote it, {} without it."""
-    return as_dict("LEASEQUEUE['QUEUES']", given().get("QUEUES", {}))
+    return as_dict("LEASEQUEUE['QUEUES']", raw_settings().get("QUEUES", {}))
 
 
 def as_dict(where: str, value: object) -> dict[str, Any]:
@@ -170,7 +170,7 @@ def _forget(*, setting: str, **kwargs: Any) -> None:
 def problems() -> Iterator[WrongSetting]:
     """Yield all that is wrong with LEASEQUEUE, in the order in which the project wrote it."""
     try:
-        values = given()
+        values = raw_settings()
     except WrongSetting as error:
         yield error
         return

@@ -8,7 +8,7 @@ from typing import Any
 from django.db.models import QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.conf import conf, given_queues
+from django_leasequeue.conf import conf, raw_queues
 from django_leasequeue.dedup import check_queue
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.errors import clean_text
@@ -73,7 +73,7 @@ def takes(queues: Any, exclude: Any, queue: str) -> bool:
 
 def shortest_lease(selection: QueueSelection) -> float:
     """Return the shortest lease that a job of these queues may have, in seconds."""
-    own = given_queues() if selection.takes_all else ()
+    own = raw_queues() if selection.takes_all else ()
     # A queue without settings of its own has the project's lease, as "" has.
     return min(
         conf.lease(queue) for queue in {"", *selection.named, *own} - selection.exclude
@@ -140,7 +140,7 @@ def unknown_queues(names: Iterable[str], jobs: QuerySet[Any]) -> list[str]:
 
     The tasks have to be imported. Raises the database's errors.
     """
-    known = set(_queues_of_tasks()) | given_queues().keys()
+    known = set(_queues_of_tasks()) | raw_queues().keys()
     return [
         name
         for name in names

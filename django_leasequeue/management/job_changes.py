@@ -135,17 +135,17 @@ def add_change_arguments(change: Change, parser: ArgumentParser) -> None:
 def change_jobs(change: Change, console: Console) -> str | None:
     """Choose the jobs, ask, change them, and tell; return what could not be done."""
     action = change.action
-    given = {name: console.arguments[f"new_{name}"] for name in change.options}
+    options = {name: console.arguments[f"new_{name}"] for name in change.options}
     found = _found(console, change.statuses)
     if change.options:
-        _check(console, given, found)
+        _check(console, options, found)
     if found and not _is_confirmed(console, action.label, found):
         return "Nothing was changed."
     became: dict[str, set[int]] = {field: set() for field in action.told}
     became["gone"].update(set(console.arguments["ids"]) - found.keys())
     for some in batches(found):
         jobs = Job.objects.using(console.database).filter(pk__in=some)
-        result = getattr(jobs, action.method)(**given)
+        result = getattr(jobs, action.method)(**options)
         for field, ids in became.items():
             ids.update(getattr(result, field))
     told = action.told.items()
@@ -157,12 +157,12 @@ def change_jobs(change: Change, console: Console) -> str | None:
     return f"{plural(left, 'job was', 'jobs were')} not changed." if left else None
 
 
-def _check(console: Console, given: dict[str, Any], found: Iterable[int]) -> None:
+def _check(console: Console, options: dict[str, Any], found: Iterable[int]) -> None:
     """Raise unless the jobs can be as they are to be; warn of a queue that may be misspelt."""
-    if (why := refusal(console.jobs, found, **given)) is not None:
+    if (why := refusal(console.jobs, found, **options)) is not None:
         raise wrong(why)
-    if given["queue"] is not None:
-        for text in misspelt_queues([given["queue"]], console.jobs):
+    if options["queue"] is not None:
+        for text in misspelt_queues([options["queue"]], console.jobs):
             console.warnings.text(text)
 
 

@@ -93,63 +93,63 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(console: Console) -> str | None:
     """Do the action; return a sentence if it could not be done."""
     action, name = console.arguments["action"], console.arguments["name"]
-    given = _given_options(console)
+    flags = _flags(console)
     rows = Schedule.objects.using(console.database)
     if name is None and action != "list":
         raise CommandError(f"Say which: jobs schedules {action} NAME.", returncode=2)
     try:
         if action == "put":
-            _put(console, rows, name, given)
+            _put(console, rows, name, flags)
             return None
         if name is not None:
             rows = rows.filter(name=name)
             if not rows.exists():
                 return f"There is no schedule {name!r}."
         if action == "list":
-            _list(console, rows, **given)
+            _list(console, rows, **flags)
         elif action == "run":
-            return _run_now(console, rows, given)
+            return _run_now(console, rows, flags)
         else:
-            _change(console, rows, action, given)
+            _change(console, rows, action, flags)
     except _REFUSALS as error:
         is_misuse = action in ("put", "list")
         raise CommandError(told(error), returncode=2 if is_misuse else 1) from error
     return None
 
 
-def _given_options(console: Console) -> dict[str, Any]:
+def _flags(console: Console) -> dict[str, Any]:
     """Return the options that were typed; refuse those of another action."""
     typed = console.arguments | {"args": console.arguments["task_args"]}
     action = typed["action"]
-    given = {
+    flags = {
         name: typed[name]
         for names in _OPTIONS.values()
         for name in names
         if typed[name] is not None
     }
-    for name in given:
+    for name in flags:
         if name not in _OPTIONS[action]:
             raise CommandError(f"'{action}' takes no --{name}.", returncode=2)
     if "by" in _OPTIONS[action]:
-        given.setdefault("by", system_user())
-    return given
+        flags.setdefault("by", system_user())
+    return flags
 
 
 def _put(
-    console: Console, rows: ScheduleQuerySet, name: str, given: dict[str, Any]
+    console: Console, rows: ScheduleQuerySet, name: str, flags: dict[str, Any]
 ) -> None:
-    if "task" not in given or ("cron" in given) == ("every" in given):
+    if "task" not in flags or ("cron" in flags) == ("every" in flags):
         raise ValueError("'put' needs --task, and either --cron or --every.")
-    task, options = given.pop("task"), given.pop("options", {})
+    task, options = flags.pop("task"), flags.pop("options", {})
     if not isinstance(options, dict):
         raise TypeError('--options must be a JSON object, as in {"queue": "mail"}.')
     for option, kind in (("dedup", Dedup), ("concurrency", Concurrency)):
         if isinstance(options.get(option), dict):
             options[option] = kind(**options[option])
-    if "cron" in given:
-        when = cron(given.pop("cron"), **given)
+    if "cron" in flags:
+        when = cron(flags.pop("cron"), **flags)
     else:
-        when = every(seconds=given.pop("every"), **given)
+        when = every(seconds=flags.pop("every"), **flags)
     schedule = rows.put(name, task, when, **options)
     coming = _time(schedule.next_tick) or f"none, it is {schedule.state}"
     _tell(
@@ -160,7 +160,7 @@ def _put(
 
 
 def _change(
-    console: Console, rows: ScheduleQuerySet, action: str, given: dict[str, Any]
+    console: Console, rows: ScheduleQuerySet, action: str, flags: dict[str, Any]
 ) -> None:
     name = console.arguments["name"]
     done, needless = {
@@ -168,15 +168,15 @@ def _change(
         "resume": ("is resumed", "was not paused"),
         "remove": ("is removed", "was removed already"),
     }[action]
-    changed = bool(getattr(rows, action)(**given))
+    changed = bool(getattr(rows, action)(**flags))
     sentence = f"Schedule {name!r} {done if changed else needless}."
     _tell(console, sentence, {"name": name, "changed": changed})
 
 
 def _run_now(
-    console: Console, rows: ScheduleQuerySet, given: dict[str, Any]
+    console: Console, rows: ScheduleQuerySet, flags: dict[str, Any]
 ) -> str | None:
-    dispatches = rows.run_now(**given)
+    dispatches = rows.run_now(**flags)
     if not dispatches:
         return "The schedule was removed meanwhile."
     [(job, outcome)] = dispatches

@@ -114,8 +114,8 @@ class Recurrence:
             "dedup": _dedup_as_json(self.dedup),
             "concurrency": concurrency and asdict(concurrency),
         }
-        given = {key: value for key, value in options.items() if value is not None}
-        return given | self._time_limits()
+        chosen = {key: value for key, value in options.items() if value is not None}
+        return chosen | self._time_limits()
 
     def _time_limits(self) -> dict[str, float | None]:
         """Return `timeout` and `expires` in seconds, checked, as far as they are given."""

@@ -178,7 +178,7 @@ class InProcess:
 
     # KeeperEvents: called by the keeper, in its thread.
 
-    settled = given_back = _ignore
+    settled = released = _ignore
 
     def is_stopped(self, child: None) -> bool:
         return False  # else the keeper's own thread would not run either

@@ -48,7 +48,7 @@ class RecordedEvents:
     def settled(self, child, killed):
         self.said.append(("settled", child, killed.job_id))
 
-    def given_back(self, child, ids):
+    def released(self, child, ids):
         self.said.append(("given back", child, ids))
 
     def of(self, kind):

@@ -80,8 +80,8 @@ class ChildBootstrap:
     def take(cls) -> "ChildBootstrap":
         """Return the bootstrap of this process, which a newer supervisor may have written."""
         known = {field.name for field in fields(cls)}
-        given = json.loads(os.environ[VARIABLE])
-        return cls(**{key: value for key, value in given.items() if key in known})
+        raw = json.loads(os.environ[VARIABLE])
+        return cls(**{key: value for key, value in raw.items() if key in known})
 
     def apply(self) -> None:
         """Make imports work as in the parent, here and in processes started from here."""
@@ -173,13 +173,13 @@ def _program() -> tuple[str, bool, list[str]] | None:
         program, is_module, names = os.path.abspath(file), False, {sys.argv[0]}
     else:
         return None
-    arguments = _given_after(names)
+    arguments = _arguments_after(names)
     if frame.f_locals["self"].argv[1] not in arguments:
         return None
     return program, is_module, arguments
 
 
-def _given_after(names: set[str]) -> list[str]:
+def _arguments_after(names: set[str]) -> list[str]:
     """Return the arguments as they were given, since a program may take out its own."""
     for place, word in enumerate(sys.orig_argv):
         if word in names:

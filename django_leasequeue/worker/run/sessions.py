@@ -151,7 +151,7 @@ def _only_calls(text: str) -> bool:
 # --- Pools
 
 # By the driver's connection, when a pool last handed it out.
-_given_at: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
+_handed_out_at: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
 
 
 def check_pools(is_doubtful: Callable[[float], bool]) -> None:
@@ -169,18 +169,18 @@ def check_pools(is_doubtful: Callable[[float], bool]) -> None:
             # Which refuses a check in the pool's options: there each connection is tested.
             entry["CONN_HEALTH_CHECKS"] = True
             continue
-        given = pool if isinstance(pool, dict) else {}
+        options = pool if isinstance(pool, dict) else {}
         check = partial(_check, is_doubtful)
-        entry["OPTIONS"]["pool"] = {"check": check, **given}
+        entry["OPTIONS"]["pool"] = {"check": check, **options}
 
 
 def _check(is_doubtful: Callable[[float], bool], driver: Any) -> None:
-    if is_doubtful(_given_at.get(driver, 0)):
+    if is_doubtful(_handed_out_at.get(driver, 0)):
         # Here, since it comes with a pool alone.
         from psycopg_pool import ConnectionPool
 
         ConnectionPool.check_connection(driver)
-    _given_at[driver] = clock.now()
+    _handed_out_at[driver] = clock.now()
 
 
 def is_pooled(driver: Any) -> bool:

@@ -66,7 +66,7 @@ class KeeperEvents(Protocol):
     def settled(self, child: Any, killed: KilledRun) -> None:
         """The keeper has stored the outcome of a run that this child, now dead, had."""
 
-    def given_back(self, child: Any, ids: set[int]) -> None:
+    def released(self, child: Any, ids: set[int]) -> None:
         """All that this child left is pending again, or its leases have ended."""
 
 
@@ -281,7 +281,7 @@ class LeaseKeeper:
                 "The jobs of a process that is gone could not be given back; another "
                 "worker runs them when their leases end."
             )
-        self._events.given_back(release.child, release.ids)
+        self._events.released(release.child, release.ids)
 
 
 # --- The workers that are shown, in the table of workers

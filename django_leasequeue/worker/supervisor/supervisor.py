@@ -292,7 +292,7 @@ class Supervisor:
                 self._untold.clear()
                 return
 
-    def _given_back(self, child: ChildProcess, ids: set[int]) -> None:
+    def _released(self, child: ChildProcess, ids: set[int]) -> None:
         """Note that the jobs of a dead child are given back: the next child may start."""
         if child.death is not None and ids:
             # Some of them are to run solo now, so the child for them can start at once.
@@ -403,5 +403,5 @@ class Supervisor:
     def settled(self, child: ChildProcess, killed: KilledRun) -> None:
         self._do(partial(self._killed_settled, child, killed))
 
-    def given_back(self, child: ChildProcess, ids: set[int]) -> None:
-        self._do(partial(self._given_back, child, ids))
+    def released(self, child: ChildProcess, ids: set[int]) -> None:
+        self._do(partial(self._released, child, ids))
