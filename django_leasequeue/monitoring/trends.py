@@ -211,7 +211,9 @@ def history(using: str) -> History:
     """Read the tallies, some 1,500 narrow rows at the most. Two statements."""
     now = db.database_now(using)
     rows: QuerySet[Tally] = QuerySet(Tally, using=using)
-    lasting = rows.filter(minute__gte=now - KEPT, minute__lt=now).order_by("minute")
+    lasting = rows.filter(minute__gte=now - _RETENTION, minute__lt=now).order_by(
+        "minute"
+    )
     read = list(lasting.values_list("minute", "succeeded", "failed", "cancelled"))
     until = read[-1][0] + MINUTE if read else None
     end = whole_minute(now)
@@ -254,7 +256,7 @@ _MOST_MINUTES, _MOST_KINDS, _MOST_LOOKS = 60, 1000, 1000
 # More of one queue and task in one minute are not counted.
 _MOST_COUNTED = 10_000_000
 # How long a minute's row is kept: a day, and what a chart may begin before it.
-KEPT = timedelta(hours=25)
+_RETENTION = timedelta(hours=25)
 
 
 def tally(jobs: QuerySet[Any], tallies: QuerySet[Any]) -> int:
@@ -288,7 +290,7 @@ def tally(jobs: QuerySet[Any], tallies: QuerySet[Any]) -> int:
         ],
         ignore_conflicts=True,
     )
-    tallies.filter(minute__lt=now - KEPT).delete()
+    tallies.filter(minute__lt=now - _RETENTION).delete()
     return len(minutes)
 
 

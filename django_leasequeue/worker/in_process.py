@@ -249,7 +249,7 @@ class OneJobWorker(InProcess):
             if job is not None:
                 return Claim([job], None)
             row = with_window(jobs.filter(pk=self._options.job)).first()
-            if row is None or row.status != Status.PENDING or _is_kept_back(row):
+            if row is None or row.status != Status.PENDING or _is_blocked(row):
                 break
             if row.has_expired or clock.now() >= ends:
                 break
@@ -308,12 +308,12 @@ def _why_not(row: Any, database: str) -> str:
             f"of its concurrency key {row.concurrency_key!r} at most "
             f"{row.concurrency_limit} may run at a time, and it is the turn of job {ids}"
         )
-    if _is_kept_back(row):
+    if _is_blocked(row):
         return "it waits for others to end"
     return "somebody has its row locked, such as a transaction that is not committed"
 
 
-def _is_kept_back(row: Any) -> bool:
+def _is_blocked(row: Any) -> bool:
     """Whether a group or a concurrency key keeps the job from being claimed, not just a lock."""
     return row.blocked not in (0, AWAITS_SLOT) or bool(_holders_before(row))
 

@@ -302,7 +302,7 @@ def test_a_session_that_was_changed_between_two_jobs_is_not_handed_on():
 
 
 def test_one_that_is_too_old_is_not_handed_on(monkeypatch):
-    monkeypatch.setattr(connections_module, "_LONGEST_KEPT", 0)
+    monkeypatch.setattr(connections_module, "_MAX_AGE", 0)
     first, second = drivers_of(write, write)
     assert first is not second
 

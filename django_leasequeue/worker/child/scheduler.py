@@ -31,7 +31,7 @@ _LOOK_EVERY, _LOOK_FOR_ANY_EVERY = 5.0, 30.0
 # up to the second number, or that has a problem.
 _BUSY, _LONG_BUSY, _BROKEN = 0.05, 1.0, 30.0
 # Schedules that one statement reads: if they can share a transaction, and if each needs its own.
-_MOST, _MOST_ALONE = 100, 20
+_MOST, _MOST_UNBATCHED = 100, 20
 # Seconds between two looks while work is left.
 _AT_ONCE = 0.001
 # Names that one line of the log lists.
@@ -121,7 +121,7 @@ class Scheduler(BackgroundThread):
         """Make the jobs that are due; return the seconds to sleep, None if nothing ticks."""
         # What a receiver writes is committed or rolled back with its own tick alone.
         in_batch = not signals.before_schedule.has_listeners(Schedule)
-        most = _MOST if in_batch else _MOST_ALONE
+        most = _MOST if in_batch else _MOST_UNBATCHED
         found = self._read(most)
         due = [one for one in found if one.due_in <= 0]
         busy = (

@@ -39,7 +39,7 @@ _Item = TypeVar("_Item")
 IDLE = 1.0
 # Seconds after which a busy thread opens a new connection where CONN_MAX_AGE is 0. It costs next
 # to nothing, and the server gets back what memory a session has gathered.
-_LONGEST_KEPT = 60.0
+_MAX_AGE = 60.0
 # Seconds after which a thread asks Django for its connections again.
 _ASK_EVERY = 10.0
 # For each thread its connections that are open or have been, once they were asked for.
@@ -111,16 +111,16 @@ def next_job(queue: SimpleQueue[_Item]) -> _Item:
 
     If nothing comes for a moment, those that CONN_MAX_AGE does not keep are closed.
     """
-    kept = [
+    to_close = [
         connection
         for connection in _of_this_thread()
         if connection.connection is not None
         and connection.settings_dict["CONN_MAX_AGE"] == 0
     ]
-    if kept:
+    if to_close:
         with contextlib.suppress(Empty):
             return queue.get(timeout=IDLE)
-        for connection in kept:
+        for connection in to_close:
             _or_drop(connection, _close)
     return queue.get()
 
@@ -181,7 +181,7 @@ def _opened(connection: Any, **_: Any) -> None:
         # A pool keeps its connections itself, for all threads.
         and not sessions.is_pooled(connection.connection)
     ):
-        connection.close_at += _LONGEST_KEPT
+        connection.close_at += _MAX_AGE
 
 
 def _session(connection: Any) -> sessions.SessionWatch:
