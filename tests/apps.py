@@ -1,5 +1,6 @@
 """Make the tests an installed app, which guards each process that loads it."""
 
+import gc
 import itertools
 import os
 import time
@@ -16,6 +17,9 @@ class TestsConfig(AppConfig):
         token_guard.install()
         step_clock(os.environ.get("LEASEQUEUE_TEST_CLOCK"))
         lengthen_grace(os.environ.get("LEASEQUEUE_TEST_GRACE"))
+        if not gc.isenabled():  # see settings.py
+            gc.freeze()
+            gc.enable()
 
 
 def step_clock(step):

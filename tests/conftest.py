@@ -1,5 +1,6 @@
 """Fixtures, and the rules by which the folders of the tests are run."""
 
+import gc
 import os
 import shutil
 import signal
@@ -36,6 +37,17 @@ def pytest_collection_modifyitems(items):
         folder = item.path.relative_to(TESTS).parts[0]
         if folder in DJANGO_DB and not item.get_closest_marker("django_db"):
             item.add_marker(DJANGO_DB[folder])
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Keep the garbage collector away from modules and tests, which stay to the end."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_report_header():

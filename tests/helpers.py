@@ -108,9 +108,10 @@ class Background:
 def eventually(function, timeout=DEADLINE, interval=0.02):
     """Call `function` until it returns something true, and return that.
 
-    An AssertionError counts as not yet. Fails with the last value or error.
+    An AssertionError counts as not yet. Fails with the last value or error. A long wait
+    polls less often, to leave the processor to what it waits for.
     """
-    deadline = time.monotonic() + timeout
+    started = time.monotonic()
     while True:
         try:
             seen = function()
@@ -118,9 +119,10 @@ def eventually(function, timeout=DEADLINE, interval=0.02):
                 return seen
         except AssertionError as error:
             seen = error
-        if time.monotonic() > deadline:
+        waited = time.monotonic() - started
+        if waited > timeout:
             raise AssertionError(f"Not within {timeout} s; last seen: {seen!r}")
-        time.sleep(interval)
+        time.sleep(min(interval + waited / 10, 5 * interval))
 
 
 @contextlib.contextmanager

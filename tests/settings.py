@@ -11,11 +11,17 @@ LEASEQUEUE_TEST_OPTIONS   JSON: OPTIONS of the databases on a server, such as a 
 LEASEQUEUE_TEST_SQLITE    wal (default), or plain for SQLite as Django sets it up by itself
 """
 
+import gc
 import json
 import os
 import tempfile
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
+
+# The tests start hundreds of processes, and setting Django up leaves next to no garbage.
+# tests.apps turns the collector on again; settings that import these may not have that app.
+if os.environ.get("DJANGO_SETTINGS_MODULE") == __name__:
+    gc.disable()
 
 ENGINES = {
     "sqlite": "django.db.backends.sqlite3",
