@@ -10,8 +10,23 @@ from tests.browser.programs import Programs
 
 # Width and height in CSS pixels.
 PHONE, DESKTOP = (390, 844), (1280, 800)
+# Work that no test sees: the browser's own controls, and a new frame for every page.
+UNUSED_FEATURES = [
+    "BackForwardCache",
+    "InitialWebUI",
+    "PreloadTopChromeWebUI",
+    "ProactivelySwapBrowsingInstance",
+    "RenderDocument",
+    "SpareRendererForSitePerProcess",
+    "WebUIOmniboxAimPopup",
+    "WebUIOmniboxPopup",
+    "WebUIReloadButton",
+]
 ARGUMENTS = [
     "--headless=new",
+    "--kiosk",  # no toolbar to paint
+    f"--disable-features={','.join(UNUSED_FEATURES)}",
+    "--disable-software-rasterizer",
     "--hide-scrollbars",
     "--disable-gpu",
     "--disable-dev-shm-usage",  # a container's may be too small

@@ -27,6 +27,15 @@ class StrictPolicy:
         return response
 
 
+class CachedFiles(StaticFilesHandler):
+    """Serves static files so that the browser asks for each only once."""
+
+    def serve(self, request):
+        response = super().serve(request)
+        response["Cache-Control"] = "max-age=3600"
+        return response
+
+
 class Quiet(WSGIRequestHandler):
     def log_message(self, *args):
         pass
@@ -37,7 +46,7 @@ def running(middleware):
     """Serve the test project, and the static files of its apps; yields the URL."""
     names = [f"{__name__}.StrictPolicy", *middleware]
     with override_settings(MIDDLEWARE=names):
-        application = StaticFilesHandler(WSGIHandler())
+        application = CachedFiles(WSGIHandler())
     server = ThreadedWSGIServer((HOST, 0), Quiet)
     server.set_app(application)
     thread = threading.Thread(target=server.serve_forever, args=(0.05,))
