@@ -44,6 +44,7 @@ class Reader:
             key: value
             for key, value in os.environ.items()
             if not re.search("DJANGO|PYTHON|VIRTUAL_ENV|COVERAGE|LEASEQUEUE", key)
+            or key == "PYTHONPYCACHEPREFIX"  # or Django would be compiled once more
         }
         self.environment |= {
             "PIP_NO_COMPILE": "1",

@@ -80,6 +80,8 @@ def test_182_no_migration_is_missing():
 @pytest.mark.parametrize("auto", ["AutoField", "SmallAutoField", "BigAutoField"])
 def test_no_migration_is_missing_in_other_projects(tmp_path, auto):
     """A project's DEFAULT_AUTO_FIELD does not reach into this app."""
+    if connections["default"].vendor != "sqlite":
+        pytest.skip("no database has a say in it: see SQLite")
     settings = tmp_path / "project_of_other_keys.py"
     settings.write_text(
         "from tests.settings import *\n"
@@ -362,26 +364,22 @@ DAMAGES = {
 
 @changes_tables
 @pytest.mark.parametrize("damage", DAMAGES.values(), ids=DAMAGES)
-@pytest.mark.parametrize(
-    "dispatch",
-    [
-        lambda rows: rows.dispatch(add, (1, 2)),
-        lambda rows: rows.dispatch(add, (1, 2), dedup="a"),
-        lambda rows: rows.dispatch_many([add.spec(1, 2)]),
-    ],
-    ids=["plain", "dedup", "many"],
-)
-def test_188_dispatch_says_what_to_migrate(damage, dispatch):
+def test_188_dispatch_says_what_to_migrate(damage):
     """The database's own error comes with what is to be done about it."""
     with scratch_database() as using:
         for statement in damage:
             with connections[using].cursor() as cursor:
                 cursor.execute(statement)
-        with pytest.raises(DatabaseError) as info:
-            dispatch(Job.objects.using(using))
-    [note] = info.value.__notes__
-    assert "are missing or not those of this version" in note
-    assert f"'manage.py migrate {APP} --database other'" in note
+        for dispatch in (
+            lambda rows: rows.dispatch(add, (1, 2)),
+            lambda rows: rows.dispatch(add, (1, 2), dedup="a"),
+            lambda rows: rows.dispatch_many([add.spec(1, 2)]),
+        ):
+            with pytest.raises(DatabaseError) as info:
+                dispatch(Job.objects.using(using))
+            [note] = info.value.__notes__
+            assert "are missing or not those of this version" in note
+            assert f"'manage.py migrate {APP} --database other'" in note
 
 
 @changes_tables
