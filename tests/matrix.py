@@ -111,6 +111,27 @@ PER_DATABASE = _files(
 ON_POSTGRES = _files(
     "database", "change", "database_limits", "locks_refusals", "pool", "sessions"
 )
+# Parts of a worker that call the statements tested above. Their code is the same for MySQL and
+# MariaDB, so the usual run has them on MariaDB, whose time zone and locks show more.
+NOT_ON_MYSQL = _files("database", "background_schedules", "keeper", "runner", "settler")
+# Tests of processes, signals and options, whose statements other tests send to every server.
+# The whole matrix has them on SQLite and PostgreSQL.
+ABOUT_PROCESSES = [
+    *_files("crash", "backend", "hooks", "poison", "recycling", "sigterm", "timeouts"),
+    *_files("database", "backend_runs", "hooks_docs", "readme", "steps_docs"),
+]
+# The files of tests/database that start most processes. They are a part of their own on
+# SQLite, where the rest would otherwise end last.
+COMMANDS = _files(
+    "database",
+    "backend_runs",
+    "migrations",
+    "no_default",
+    "replica",
+    "runjobs",
+    "supervisor",
+)
+ADMIN = "tests/admin"
 # What differs between Djangos but meets no more of a database than a row that is stored and
 # read: commands, and Django's own tasks.
 PER_DJANGO = _files(
@@ -135,10 +156,12 @@ PARTS = [
     "kills",
     "stops",
     "others",
-    "statements",
-    "races",
+    "commands",
     "browser",
+    "races",
+    "statements",
     "units",
+    "admin",
     "chosen",
 ]
 # For every run. Python's bytecode is kept even where the environment forbids it: the tests
@@ -159,7 +182,11 @@ def usual(database):
         return {
             "kills": _without([KILLS], BENCHMARKS, *STOPS),
             "stops": STOPS,
-            "others": _without(["tests"], RACES, KILLS, BROWSER, "tests/unit"),
+            "others": _without(
+                ["tests"], RACES, KILLS, BROWSER, ADMIN, *COMMANDS, "tests/unit"
+            ),
+            "commands": COMMANDS,
+            "admin": [ADMIN],
             "races": [RACES],
             "browser": [BROWSER],
             "units": ["tests/unit"],
@@ -172,6 +199,10 @@ def usual(database):
     parts = {"races": races, "statements": [*STATEMENTS, *PER_DATABASE]}
     if kind_of(database) == "postgres":
         parts["statements"] += ON_POSTGRES
+    if kind_of(database) == "mysql":
+        parts["statements"] = [
+            path for path in parts["statements"] if path not in NOT_ON_MYSQL
+        ]
     if kind_of(database) != "mariadb":
         parts["kills"] = LOST_SERVERS
     return parts
@@ -181,18 +212,19 @@ def whole(database, *, is_newest, is_oldest):
     """Return the parts of the whole matrix for a database and one of the Pythons.
 
     The newest Python has every file on SQLite and the newest servers, but for tests/unit and
-    the browser, which know no server. The oldest has on SQLite all but races and kills that
-    meet neither Django nor Python, and its statements on the newest servers. Those between
-    have on SQLite what differs between Djangos.
+    the browser, which know no server, and ABOUT_PROCESSES. The oldest has on SQLite all but
+    races and kills that meet neither Django nor Python, and its statements on the newest
+    servers. Those between have on SQLite what differs between Djangos.
     """
     if database in OLDER_SERVERS:
         return usual(database) if is_newest else {}
     if database != "sqlite":
         if not is_newest:
             return {"statements": STATEMENTS} if is_oldest else {}
-        ignored = [RACES, KILLS, BROWSER, "tests/unit"]
-        others = _without(["tests"], *ignored)
-        return {"kills": [KILLS], "races": [RACES], "others": others}
+        elsewhere = [] if kind_of(database) == "postgres" else ABOUT_PROCESSES
+        others = _without(["tests"], RACES, KILLS, BROWSER, "tests/unit", *elsewhere)
+        kills = _without([KILLS], *elsewhere)
+        return {"kills": kills, "races": [RACES], "others": others}
     if is_newest:
         return {**usual(database), "kills": _without([KILLS], *STOPS)}
     if is_oldest:

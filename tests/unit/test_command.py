@@ -40,7 +40,12 @@ def test_every_file_is_run_once():
     with_a_server = {file for file in FILES if not file.startswith(WITHOUT_A_SERVER)}
     for database in matrix.NEWEST_SERVERS:
         parts = matrix.whole(database, is_newest=True, is_oldest=False)
-        assert run_by(parts) == Counter(with_a_server)
+        elsewhere = [] if database.startswith("postgres") else matrix.ABOUT_PROCESSES
+        assert run_by(parts) == Counter(with_a_server - {*elsewhere})
+
+
+def test_what_mysql_leaves_out_runs_on_mariadb():
+    assert {*matrix.NOT_ON_MYSQL} <= set(run_by(matrix.usual("mariadb-11.8")))
 
 
 @pytest.mark.parametrize("database", [*DATABASES, "mariadb-10.11"])
