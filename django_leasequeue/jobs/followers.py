@@ -37,8 +37,9 @@ class Backlog:
     ended: set[int] = field(default_factory=set)
     # Jobs that may be followers whose wait is over.
     followers: set[int] = field(default_factory=set)
-    # The id after which the sweep goes on; None if no sweep is under way.
-    sweep_after: int | None = None
+    # Whether the next look sweeps, and after which id it goes on; 0 between two sweeps.
+    is_sweeping: bool = False
+    swept_to: int = 0
 
 
 @dataclass(slots=True)
@@ -56,27 +57,32 @@ def check(rows: QuerySet[Any], backlog: Backlog, seconds: float) -> int:
     """Work off the backlog for about so many seconds; return how many followers may start now."""
     deadline = clock.now() + seconds
     started, busy = 0, set[int]()
-    while backlog.ended or backlog.followers or backlog.sweep_after is not None:
-        # A step takes from both, so that a busy worker's ended jobs can't starve the sweep.
+
+    def decide(ids: list[int]) -> int:
+        unblocked, cancelled, locked = db.retry_transient(
+            rows.db, RERUN_FOR, _decide, rows, ids
+        )
+        backlog.followers.difference_update(ids)
+        backlog.ended |= cancelled
+        busy.update(locked)
+        return len(unblocked)
+
+    # Each pass takes a batch of each kind, so a long sweep and a chain can't starve each other.
+    while backlog.ended or backlog.followers or backlog.is_sweeping:
         if ended := nsmallest(ROWS, backlog.ended):
             backlog.followers |= db.retry_transient(
                 rows.db, RERUN_FOR, _affected_by, rows, ended
             )
             backlog.ended.difference_update(ended)
-        if backlog.sweep_after is not None and len(backlog.followers) < ROWS:
+        if backlog.followers:
+            started += decide(nsmallest(ROWS, backlog.followers))
+        if backlog.is_sweeping:
             page = db.retry_transient(
-                rows.db, RERUN_FOR, _waiting_after, rows, backlog.sweep_after
+                rows.db, RERUN_FOR, _waiting_after, rows, backlog.swept_to
             )
-            backlog.followers.update(page)
-            backlog.sweep_after = page[-1] if len(page) == ROWS else None
-        if ids := nsmallest(ROWS, backlog.followers):
-            unblocked, cancelled, locked = db.retry_transient(
-                rows.db, RERUN_FOR, _decide, rows, ids
-            )
-            backlog.followers.difference_update(ids)
-            backlog.ended |= cancelled
-            started += len(unblocked)
-            busy |= locked
+            started += decide(page)
+            backlog.is_sweeping = len(page) == ROWS
+            backlog.swept_to = page[-1] if backlog.is_sweeping else 0
         if clock.now() >= deadline:
             break
     backlog.followers |= busy

@@ -69,7 +69,7 @@ def start(rows: QuerySet[Any], seen: GroupState | None = None) -> GroupCheck:
     Several processes may look at once: each job is started once. Raises the database's error.
     Without `seen` all followers are checked, else those of its backlog.
     """
-    seen = GroupState(backlog=Backlog(sweep_after=0)) if seen is None else seen
+    seen = GroupState(backlog=Backlog(is_sweeping=True)) if seen is None else seen
     groups = db.retry_transient(rows.db, RERUN_FOR, _groups, rows, seen)
     # Followers first: one that is cancelled may be the last job of a group.
     started = waiting = 0

@@ -155,7 +155,8 @@ def test_a_whole_chain_is_cancelled_and_names_the_first_job(verb, status):
 def test_a_worker_goes_on_where_a_look_ran_out_of_time(monkeypatch):
     monkeypatch.setattr(followers, "ROWS", 2)
     monkeypatch.setattr(groups, "CALLER_SECONDS", 0)
-    monkeypatch.setattr(background, "_FOLLOWER_SECONDS", 0)
+    for name in "_FOLLOWER_SECONDS", "_PAUSE", "_GROUP_PAUSE_FACTOR":
+        monkeypatch.setattr(background, name, 0)
     others, (first, *_, last) = links(5), links(5)
     first.cancel()
     checker = background.GroupChecker("default")
@@ -164,6 +165,16 @@ def test_a_worker_goes_on_where_a_look_ran_out_of_time(monkeypatch):
     for _ in range(5):
         checker.look()
     assert (state(last), state(others[-1])) == ("cancelled", "blocked")
+
+
+def test_a_long_sweep_does_not_hold_up_a_chain(monkeypatch):
+    monkeypatch.setattr(followers, "ROWS", 2)
+    monkeypatch.setattr(background, "_FOLLOWER_SECONDS", 0)
+    _, (first, _) = links(6), links(2)
+    Job.objects.settle([(claim()[-1], SUCCEEDED)])
+    checker = background.GroupChecker("default")
+    checker.note_outcomes([first.pk])
+    assert checker.look() == 1
 
 
 def test_a_look_after_an_outcome_reads_no_other_followers(monkeypatch):

@@ -92,7 +92,7 @@ class GroupChecker:
         self.has_cause = False
         # When to look if outcomes were stored, and when if none were, by `clock.now()`.
         self._with_cause_at = self._sweep_at = 0.0
-        # When to begin the next sweep over all followers.
+        # When to begin or go on with the sweep over all followers.
         self._followers_at = 0.0
 
     @property
@@ -120,9 +120,7 @@ class GroupChecker:
         self.has_cause = False
         began, seen = clock.now(), self._seen
         seen.seconds = inf if thorough else _FOLLOWER_SECONDS
-        if seen.backlog.sweep_after is None and began >= self._followers_at:
-            seen.backlog.sweep_after = 0
-        is_sweep = seen.backlog.sweep_after is not None
+        is_sweep = seen.backlog.is_sweeping = began >= self._followers_at
         try:
             with self._bounded:
                 jobs = Job.objects.using(self._database)
@@ -152,10 +150,9 @@ class GroupChecker:
         self.has_cause = bool(backlog.ended or backlog.followers)
         if started or backlog.ended:
             self._with_cause_at = now + took
-        if backlog.sweep_after is None:
-            self._sweep_at = min(self._sweep_at, self._followers_at)
-        else:
-            self._sweep_at = now + max(_PAUSE, _GROUP_PAUSE_FACTOR * took)
+        if backlog.is_sweeping:
+            self._followers_at = now + max(_PAUSE, _GROUP_PAUSE_FACTOR * took)
+        self._sweep_at = min(self._sweep_at, self._followers_at)
 
 
 # --- Removing and counting finished jobs
