@@ -124,13 +124,13 @@ def has_expired(job: Any, now: datetime) -> bool:
     return job.expires_at <= (job.finished_at or now)
 
 
-def holds(owner: Any) -> bool:
-    """Whether the owner of an id still holds it; `owner` comes from `with_window`."""
-    if owner.has_expired:
+def holds(holder: Any) -> bool:
+    """Whether the job whose row has an id still holds it; `holder` comes from `with_window`."""
+    if holder.has_expired:
         return False
-    if owner.in_window or owner.dedup_hold == "removed":
+    if holder.in_window or holder.dedup_hold == "removed":
         return True
-    return owner.dedup_hold == "finished" and owner.status not in FINAL
+    return holder.dedup_hold == "finished" and holder.status not in FINAL
 
 
 def released() -> dict[str, Any]:

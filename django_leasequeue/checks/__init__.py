@@ -60,15 +60,15 @@ def check_immediate(**kwargs: Any) -> list[CheckMessage]:
 def check_commands(**kwargs: Any) -> list[CheckMessage]:
     """Return commands of this app in whose place those of another app are run."""
     app = apps.get_app_config(Job._meta.app_label)
-    owners = get_commands()
+    app_of = get_commands()
     return [
         new_message(
             "W301",
-            f"'manage.py {name}' runs the command of {owners[name]}, not that of {app.name}.",
-            f"Put {app.name!r} above {owners[name]!r} in INSTALLED_APPS.",
+            f"'manage.py {name}' runs the command of {app_of[name]}, not that of {app.name}.",
+            f"Put {app.name!r} above {app_of[name]!r} in INSTALLED_APPS.",
         )
         for name in find_commands(f"{app.path}/management")
-        if owners.get(name, app.name) != app.name
+        if app_of.get(name, app.name) != app.name
     ]
 
 

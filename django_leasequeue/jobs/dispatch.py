@@ -1,11 +1,11 @@
 """Dispatch one job or many: store them as pending, or find the holders of their dedup ids.
 
-A dispatch with a dedup id looks up the id's owner without a lock, locks it by primary key,
-checks it again, and acts by the rules in duplicates.py; without an owner it inserts. The
+A dispatch with a dedup id looks up the id's holder without a lock, locks it by primary key,
+checks it again, and acts by the rules in duplicates.py; without a holder it inserts. The
 unique constraint decides between rivals: the loser runs again and finds the winner.
 
-An owner is the job whose row has the id; it is the id's holder as long as the rules of its
-own dispatch say so. It is locked by primary key because a worker's writes lock the row, then
+The holder is the job whose row has the id. Its hold may have ended since: dedup.holds()
+tells. It is locked by primary key because a worker's writes lock the row, then
 the index entry: a locking read through the dedup index locks them the other way round, which
 deadlocks on InnoDB.
 """
@@ -45,7 +45,7 @@ T = TypeVar("T")
 Key = tuple[str, str]
 # Where in the batch each dedup id is wanted, in order.
 Places = dict[Key, list[int]]
-Owners = dict[Key, Any]
+Holders = dict[Key, Any]
 
 
 def _left(deadline: float) -> float:
@@ -79,17 +79,17 @@ def _pass_outside(
     rows: QuerySet[Any], wanted: PreparedJob, deadline: float, hidden: bool
 ) -> tuple[Any, DispatchOutcome] | None:
     """Decide in autocommit mode, with as few statements as the case needs."""
-    owner = duplicates.find_holder(rows, wanted)
-    if owner is None:
+    holder = duplicates.find_holder(rows, wanted)
+    if holder is None:
         return insert(rows, wanted, _left(deadline)), DispatchOutcome.ADDED
-    if dedup.holds(owner):
-        duplicates.check_task(owner, wanted)
-        answer = duplicates.action_for(wanted, owner)
-        done = duplicates.write(rows, owner, answer, _left(deadline))
-        return (owner, answer.outcome) if done else None
+    if dedup.holds(holder):
+        duplicates.check_task(holder, wanted)
+        answer = duplicates.action_for(wanted, holder)
+        done = duplicates.write(rows, holder, answer, _left(deadline))
+        return (holder, answer.outcome) if done else None
     with db.bounded_transaction(rows.db, _left(deadline)):
         db.take_write_lock(rows)
-        return _decide_locked(rows, wanted, owner, fresh=True)
+        return _decide_locked(rows, wanted, holder, fresh=True)
 
 
 def _pass_inside(
@@ -98,39 +98,41 @@ def _pass_inside(
     """Decide inside the caller's transaction, which a failed pass must leave usable."""
     connection = transaction.get_connection(rows.db)
     db.take_write_lock(rows)
-    owner = None if hidden else duplicates.find_holder(rows, wanted)
-    fresh = owner is not None and db.reads_are_fresh(connection)
-    if fresh and dedup.holds(owner):
-        duplicates.check_task(owner, wanted)
-        answer = duplicates.action_for(wanted, owner)
+    holder = None if hidden else duplicates.find_holder(rows, wanted)
+    fresh = holder is not None and db.reads_are_fresh(connection)
+    if fresh and dedup.holds(holder):
+        duplicates.check_task(holder, wanted)
+        answer = duplicates.action_for(wanted, holder)
         # In a transaction that the caller manages by hand, Django has no on_commit().
-        if connection.in_atomic_block and duplicates.can_wait_for_commit(answer, owner):
-            duplicates.write_on_commit(rows, owner, answer)
-            return owner, answer.outcome
+        if connection.in_atomic_block and duplicates.can_wait_for_commit(
+            answer, holder
+        ):
+            duplicates.write_on_commit(rows, holder, answer)
+            return holder, answer.outcome
     with db.bounded_transaction(rows.db, _left(deadline)):
         if hidden:
-            owner = duplicates.find_holder(rows, wanted, locking=True)
-        if owner is None:
+            holder = duplicates.find_holder(rows, wanted, locking=True)
+        if holder is None:
             return insert(rows, wanted), DispatchOutcome.ADDED
-        return _decide_locked(rows, wanted, owner, fresh)
+        return _decide_locked(rows, wanted, holder, fresh)
 
 
 def _decide_locked(
-    rows: QuerySet[Any], wanted: PreparedJob, owner: Any, fresh: bool
+    rows: QuerySet[Any], wanted: PreparedJob, holder: Any, fresh: bool
 ) -> tuple[Any, DispatchOutcome] | None:
-    """Lock the owner and act by what its row says now; None if it has changed meanwhile."""
-    key = (owner.queue, owner.dedup_id)
-    locked = lock(rows, {key: owner}, fresh)
+    """Lock the holder and act by what its row says now; None if it has changed meanwhile."""
+    key = (holder.queue, holder.dedup_id)
+    locked = lock(rows, {key: holder}, fresh)
     if locked is None:
         return None
     if key in locked:
-        owner = locked[key]
-        if dedup.holds(owner):
-            duplicates.check_task(owner, wanted)
-            answer = duplicates.action_for(wanted, owner)
-            duplicates.write_locked(rows, owner, answer)
-            return owner, answer.outcome
-        duplicates.release_ids(rows, [owner])
+        holder = locked[key]
+        if dedup.holds(holder):
+            duplicates.check_task(holder, wanted)
+            answer = duplicates.action_for(wanted, holder)
+            duplicates.write_locked(rows, holder, answer)
+            return holder, answer.outcome
+        duplicates.release_ids(rows, [holder])
     return insert(rows, wanted), DispatchOutcome.ADDED
 
 
@@ -172,7 +174,7 @@ def _insert_all(
 def _pass_many(
     rows: QuerySet[Any], wanted: list[PreparedJob], deadline: float, hidden: bool
 ) -> Any:
-    """Decide a batch: lock owners in one order, change holders, insert new rows in spec order."""
+    """Decide a batch: lock holders in one order, change them, insert new rows in spec order."""
     connection = transaction.get_connection(rows.db)
     inside = db.in_transaction(connection)
     # In a transaction that the caller manages by hand, Django has no on_commit().
@@ -186,37 +188,37 @@ def _pass_many(
         if fresh:
             check_tasks(known, wanted, keys)
         to_lock = {
-            key: owner
-            for key, owner in known.items()
+            key: holder
+            for key, holder in known.items()
             if not fresh
             or by_hand
             or key in followed
-            or needs_lock(owner, [wanted[place] for place in keys[key]], inside)
+            or needs_lock(holder, [wanted[place] for place in keys[key]], inside)
         }
         locked = lock(rows, to_lock, fresh)
         if locked is None:
             return None
         unlocked = {key: known[key] for key in known if key not in to_lock}
-        owned = unlocked | {key: locked[key] for key in locked if key in keys}
-        holders = {key: owner for key, owner in owned.items() if dedup.holds(owner)}
+        current = unlocked | {key: locked[key] for key in locked if key in keys}
+        holders = {key: job for key, job in current.items() if dedup.holds(job)}
         check_tasks(holders, wanted, keys)
         duplicates.release_ids(
-            rows, [owner for key, owner in owned.items() if key not in holders]
+            rows, [job for key, job in current.items() if key not in holders]
         )
         done = _insert_new(rows, wanted, keys, holders)
         skipped: Counter[int] = Counter()
-        for key, owner in holders.items():
+        for key, holder in holders.items():
             for place in keys[key]:
-                answer = duplicates.action_for(wanted[place], owner)
-                done[place] = (owner, answer.outcome)
+                answer = duplicates.action_for(wanted[place], holder)
+                done[place] = (holder, answer.outcome)
                 if not answer.columns:
-                    skipped[owner.pk] += 1
+                    skipped[holder.pk] += 1
                 elif key in locked:
-                    duplicates.write_locked(rows, owner, answer)
+                    duplicates.write_locked(rows, holder, answer)
                     if "expires_at" in answer.columns:
-                        store_expiries(rows, [wanted[place]], [owner])
+                        store_expiries(rows, [wanted[place]], [holder])
                 else:
-                    duplicates.write_on_commit(rows, owner, answer)
+                    duplicates.write_on_commit(rows, holder, answer)
         if any(one.follows for one in wanted):
             jobs = [done[place][0] for place in range(len(wanted))]
             new = [place for place in done if done[place][1] is DispatchOutcome.ADDED]
@@ -260,22 +262,22 @@ def positions_by_id(wanted: list[PreparedJob]) -> Places:
     return found
 
 
-def find(rows: QuerySet[Any], keys: Places, hidden: bool) -> Owners:
-    """Return the owners of the ids. `hidden`: by a locking read, see duplicates.find_holder()."""
+def find(rows: QuerySet[Any], keys: Places, hidden: bool) -> Holders:
+    """Return the holders of the ids. `hidden`: by a locking read, see duplicates.find_holder()."""
     ids_of: dict[str, list[str]] = {}
     for queue, dedup_id in sorted(keys):
         ids_of.setdefault(queue, []).append(dedup_id)
-    found: Owners = {}
+    found: Holders = {}
     for queue, ids in ids_of.items():
         for some in _slices(ids):
             mine = dedup.with_window(rows.filter(queue=queue, dedup_id__in=some))
             mine = mine.order_by()
-            for owner in mine.select_for_update() if hidden else mine:
-                found[owner.queue, owner.dedup_id] = owner
+            for holder in mine.select_for_update() if hidden else mine:
+                found[holder.queue, holder.dedup_id] = holder
     return found
 
 
-def check_tasks(known: Owners, wanted: list[PreparedJob], keys: Places) -> None:
+def check_tasks(known: Holders, wanted: list[PreparedJob], keys: Places) -> None:
     """Raise DedupConflict if an id is wanted for two tasks, or held by a job of another task."""
     for key, places in keys.items():
         holder = known.get(key)
@@ -293,38 +295,38 @@ def check_tasks(known: Owners, wanted: list[PreparedJob], keys: Places) -> None:
                 )
 
 
-def needs_lock(owner: Any, specs: list[PreparedJob], inside: bool) -> bool:
-    """Whether these dispatches need the owner's row locked, not only read.
+def needs_lock(holder: Any, specs: list[PreparedJob], inside: bool) -> bool:
+    """Whether these dispatches need the holder's row locked, not only read.
 
     `inside`: in the caller's transaction, before whose end a pending holder must not start.
     """
-    if not dedup.holds(owner):
+    if not dedup.holds(holder):
         return True
-    answers = [duplicates.action_for(one, owner) for one in specs]
+    answers = [duplicates.action_for(one, holder) for one in specs]
     if inside:
         return not all(
-            duplicates.can_wait_for_commit(answer, owner) for answer in answers
+            duplicates.can_wait_for_commit(answer, holder) for answer in answers
         )
     return any(answer.columns for answer in answers)
 
 
-def lock(rows: QuerySet[Any], to_lock: Owners, fresh: bool) -> Owners | None:
-    """Lock owners by ascending primary key and return them as they are now.
+def lock(rows: QuerySet[Any], to_lock: Holders, fresh: bool) -> Holders | None:
+    """Lock holders by ascending primary key and return them as they are now.
 
     Returns None if one has changed since it was read; then the transaction at hand, or its
     savepoint, is rolled back, so that no lock stays on a row that a worker may have claimed.
     """
     rows = dedup.with_window(rows)
     locked = []
-    for some in _slices(sorted(to_lock.values(), key=lambda owner: owner.pk)):
-        ids = [owner.pk for owner in some]
+    for some in _slices(sorted(to_lock.values(), key=lambda holder: holder.pk)):
+        ids = [holder.pk for holder in some]
         if not fresh:
             # The snapshot may be old; a locked row is read as it is now.
             locked += db.lock_rows(rows.filter(pk__in=ids))
             continue
         unchanged = Q()
-        for status in {owner.status for owner in some}:
-            mine = [owner.pk for owner in some if owner.status == status]
+        for status in {holder.status for holder in some}:
+            mine = [holder.pk for holder in some if holder.status == status]
             # A row whose id or queue was changed has another key, by which it is returned.
             unchanged |= Q(pk__in=mine, status=status, dedup_id__isnull=False)
         found = db.lock_if_unchanged(rows, ids, unchanged)
@@ -332,7 +334,7 @@ def lock(rows: QuerySet[Any], to_lock: Owners, fresh: bool) -> Owners | None:
             transaction.set_rollback(True, using=rows.db)
             return None
         locked += found
-    return {(owner.queue, owner.dedup_id): owner for owner in locked}
+    return {(holder.queue, holder.dedup_id): holder for holder in locked}
 
 
 def _slices(items: list[Any]) -> Iterator[list[Any]]:
@@ -351,7 +353,7 @@ def retry_until_decided(
     """Call `one_pass(deadline, hidden)` until it decides, and return its decision.
 
     It returns None to be called again. A pass that loses its insert, is the victim of a
-    deadlock or finds the owner changed is rolled back as a whole, and the next one finds the
+    deadlock or finds the holder changed is rolled back as a whole, and the next one finds the
     winner. Its argument `hidden` says whether only a locking read can find the id's holder.
 
     `wanted`: the dispatches with an id, of which errors name the first. Raises DispatchConflict

@@ -41,19 +41,19 @@ def find_holder(
     return db.find_holder(rows, queue, dedup_id, locking=locking)
 
 
-def check_task(owner: Any, wanted: PreparedJob) -> None:
+def check_task(holder: Any, wanted: PreparedJob) -> None:
     """Raise DedupConflict if the holder is a job of another task."""
     try:
-        name = registry.get(owner.task).name
+        name = registry.get(holder.task).name
     except UnknownTask:
-        name = owner.task
+        name = holder.task
     if name != wanted.values["task"]:
         raise DedupConflict(
             wanted.rules.id,
             wanted.values["queue"],
             wanted.values["task"],
-            owner.pk,
-            owner.task,
+            holder.pk,
+            holder.task,
         )
 
 
@@ -67,7 +67,7 @@ class DuplicateAction(NamedTuple):
     columns: dict[str, Any]
 
 
-def action_for(wanted: PreparedJob, owner: Any) -> DuplicateAction:
+def action_for(wanted: PreparedJob, holder: Any) -> DuplicateAction:
     """Return what the rules of the dispatch do to this holder.
 
     All that is asked for and possible is done; the outcome names the first that applies of
@@ -76,24 +76,24 @@ def action_for(wanted: PreparedJob, owner: Any) -> DuplicateAction:
     asked = wanted.rules
     outcome = DispatchOutcome.SKIPPED
     columns: dict[str, Any] = {}
-    if asked.extend and owner.dedup_ttl is not None:
+    if asked.extend and holder.dedup_ttl is not None:
         outcome = DispatchOutcome.EXTENDED
-        columns["dedup_until"] = db.DatabaseNow(owner.dedup_ttl)
-    if owner.status == Status.PENDING and asked.replace:
+        columns["dedup_until"] = db.DatabaseNow(holder.dedup_ttl)
+    if holder.status == Status.PENDING and asked.replace:
         outcome = DispatchOutcome.REPLACED
         columns |= {"args": wanted.values["args"], "kwargs": wanted.values["kwargs"]}
-        columns |= _key_columns(wanted, owner)
+        columns |= _key_columns(wanted, holder)
         # The new arguments are good for as long as their own dispatch says.
         columns["expires_at"] = wanted.expires_at
-        if owner.claims and owner.steps.filter(round=owner.round).exists():
+        if holder.claims and holder.steps.filter(round=holder.round).exists():
             # The steps were recorded with the old arguments.
             columns |= changes.reset_columns()
         if asked.postpone:
             columns["run_at"] = wanted.run_at or db.DatabaseNow(wanted.delay)
-            if owner.concurrency_key is not None:
+            if holder.concurrency_key is not None:
                 # It need not wait for a slot before it is due.
                 columns["blocked"] = changes.without_slot_wait()
-    if owner.status == Status.RUNNING and asked.rerun:
+    if holder.status == Status.RUNNING and asked.rerun:
         outcome = DispatchOutcome.RERUN
         columns["rerun"] = True
         if asked.replace:
@@ -104,73 +104,73 @@ def action_for(wanted: PreparedJob, owner: Any) -> DuplicateAction:
     return DuplicateAction(outcome, columns)
 
 
-def _key_columns(wanted: PreparedJob, owner: Any) -> dict[str, Any]:
+def _key_columns(wanted: PreparedJob, holder: Any) -> dict[str, Any]:
     """Return the columns of the concurrency key that the new arguments make, if it differs."""
     names = ("concurrency_key", "concurrency_limit")
     columns = {name: wanted.values[name] for name in names}
-    if all(getattr(owner, name) == value for name, value in columns.items()):
+    if all(getattr(holder, name) == value for name, value in columns.items()):
         return {}
     # It need not wait for a slot of the old key any more.
     return {**columns, "blocked": changes.without_slot_wait()}
 
 
-def can_wait_for_commit(answer: DuplicateAction, owner: Any) -> bool:
+def can_wait_for_commit(answer: DuplicateAction, holder: Any) -> bool:
     """Whether the holder may stay unlocked while the caller's transaction lasts.
 
     A slow caller must not hold up the worker that runs the job, nor other dispatches that find
     a finished job holding the id.
     """
-    if owner.status == Status.RUNNING:
+    if holder.status == Status.RUNNING:
         return answer.outcome is not DispatchOutcome.RERUN
-    return owner.status in FINAL and not answer.columns
+    return holder.status in FINAL and not answer.columns
 
 
 def write(
-    rows: QuerySet[Any], owner: Any, answer: DuplicateAction, seconds: float
+    rows: QuerySet[Any], holder: Any, answer: DuplicateAction, seconds: float
 ) -> bool:
     """Outside a transaction: change the holder and count the dispatch.
 
     Returns False if it holds the id no longer, so that the dispatch has to decide again.
     """
     if not answer.columns:
-        count(rows, owner)
+        count(rows, holder)
         return True
-    still = db.with_ids(rows, [owner.pk]).filter(
-        db.without_index(still_holding(owner), using=rows.db)
+    still = db.with_ids(rows, [holder.pk]).filter(
+        db.without_index(still_holding(holder), using=rows.db)
     )
     changed = db.waiting_at_most(still, seconds).update(**answer.columns, **_counted())
     if changed:
-        _show(owner, answer)
+        _show(holder, answer)
     return bool(changed)
 
 
-def write_locked(rows: QuerySet[Any], owner: Any, answer: DuplicateAction) -> None:
+def write_locked(rows: QuerySet[Any], holder: Any, answer: DuplicateAction) -> None:
     """Change a holder that the transaction has locked, and count the dispatch."""
-    db.with_ids(rows, [owner.pk]).update(**answer.columns, **_counted())
-    _show(owner, answer)
+    db.with_ids(rows, [holder.pk]).update(**answer.columns, **_counted())
+    _show(holder, answer)
 
 
-def write_on_commit(rows: QuerySet[Any], owner: Any, answer: DuplicateAction) -> None:
+def write_on_commit(rows: QuerySet[Any], holder: Any, answer: DuplicateAction) -> None:
     """Change the holder, and count the dispatch, once the caller's transaction has committed."""
 
     def extend() -> None:
-        still = db.with_ids(rows, [owner.pk]).filter(
-            db.without_index(same_id(owner), using=rows.db)
+        still = db.with_ids(rows, [holder.pk]).filter(
+            db.without_index(same_id(holder), using=rows.db)
         )
         bounded = db.waiting_at_most(still, RERUN_FOR)
         columns = answer.columns | _counted()
         db.retry_transient(rows.db, RERUN_FOR, bounded.update, **columns)
 
-    later = extend if answer.columns else partial(count, rows, owner)
+    later = extend if answer.columns else partial(count, rows, holder)
     db.on_commit(later, using=rows.db)
 
 
-def count(rows: QuerySet[Any], owner: Any) -> None:
+def count(rows: QuerySet[Any], holder: Any) -> None:
     """Count a skipped dispatch, unless the row stays locked."""
-    if db.count_skipped(rows, owner.pk, COUNTING):
+    if db.count_skipped(rows, holder.pk, COUNTING):
         # They are read from the database when they are first used.
         for name in ("suppressed", "last_suppressed_at"):
-            owner.__dict__.pop(name, None)
+            holder.__dict__.pop(name, None)
 
 
 def count_many(rows: QuerySet[Any], skipped: Counter[int], *, locked: set[int]) -> None:
@@ -196,37 +196,37 @@ def _counted(times: int = 1) -> dict[str, Any]:
     }
 
 
-def _show(owner: Any, answer: DuplicateAction) -> None:
+def _show(holder: Any, answer: DuplicateAction) -> None:
     """Let the instance show what was written."""
     for name, value in (answer.columns | _counted()).items():
         if hasattr(value, "resolve_expression"):
             # It is read from the database when it is first used.
-            owner.__dict__.pop(name, None)
+            holder.__dict__.pop(name, None)
         else:
-            setattr(owner, name, value)
+            setattr(holder, name, value)
 
 
 # Whether it still has the id
 
 
-def same_id(owner: Any) -> Q:
+def same_id(holder: Any) -> Q:
     """Return the condition that a row still has the id that it had when it was read."""
-    return Q(queue=owner.queue, dedup_id=owner.dedup_id)
+    return Q(queue=holder.queue, dedup_id=holder.dedup_id)
 
 
-def still_holding(owner: Any) -> Q:
+def still_holding(holder: Any) -> Q:
     """Return the condition that the holder is as it was read, and still holds its id."""
-    same = same_id(owner) & Q(status=owner.status, claims=owner.claims)
-    if owner.expires_at is not None:
+    same = same_id(holder) & Q(status=holder.status, claims=holder.claims)
+    if holder.expires_at is not None:
         same &= ~expired()
-    if owner.dedup_hold == "removed":
+    if holder.dedup_hold == "removed":
         return same
-    if owner.dedup_hold == "finished" and owner.status not in FINAL:
+    if holder.dedup_hold == "finished" and holder.status not in FINAL:
         return same
     return same & Q(dedup_until__gt=db.DatabaseNow())
 
 
-def release_ids(rows: QuerySet[Any], owners: list[Any]) -> None:
+def release_ids(rows: QuerySet[Any], holders: list[Any]) -> None:
     """Take the dedup ids from jobs that hold them no longer, and that the caller has locked."""
-    expiry.cancel_owners(rows, owners)
-    db.with_ids(rows, [owner.pk for owner in owners]).update(**released())
+    expiry.cancel_holders(rows, holders)
+    db.with_ids(rows, [holder.pk for holder in holders]).update(**released())

@@ -137,11 +137,13 @@ def _cancel(rows: QuerySet[Any], expired: QuerySet[Any]) -> Counter[str]:
     return Counter(key for _, key, _ in found if key is not None)
 
 
-def cancel_owners(rows: QuerySet[Any], owners: Iterable[Any]) -> None:
-    """Cancel the expired jobs among these locked owners, which are about to lose their dedup ids.
+def cancel_holders(rows: QuerySet[Any], holders: Iterable[Any]) -> None:
+    """Cancel the expired jobs among the locked holders, which are about to lose their dedup ids.
 
     Else one could start beside its successor, by a claim that read the clock before it expired.
     """
-    ids = [job.pk for job in owners if job.has_expired and job.status == Status.PENDING]
+    ids = [
+        job.pk for job in holders if job.has_expired and job.status == Status.PENDING
+    ]
     if ids:
         slots.freed_on_commit(rows, _cancel(rows, db.with_ids(rows, ids)))

@@ -66,18 +66,18 @@ def _pass(
 
 def take_over(rows: QuerySet[Any], queue: str, dedup_id: str) -> Answer:
     """Take the id from a job that has it but holds it no longer; a holder keeps it."""
-    owner = db.find_holder(rows, queue, dedup_id)
-    if owner is None:
+    holder = db.find_holder(rows, queue, dedup_id)
+    if holder is None:
         return Fate.DONE, None
     connection = transaction.get_connection(rows.db)
     # A job that holds the id for certain is not locked, since it may be running.
-    if not (dedup.holds(owner) and db.reads_are_fresh(connection)):
-        same = db.with_ids(rows, [owner.pk], queue=queue, dedup_id=dedup_id)
+    if not (dedup.holds(holder) and db.reads_are_fresh(connection)):
+        same = db.with_ids(rows, [holder.pk], queue=queue, dedup_id=dedup_id)
         locked = db.lock_available(dedup.with_window(same))
         if not locked:
             return Fate.BUSY, None
-        owner = locked[0]
-    if dedup.holds(owner):
-        return Fate.CONFLICT, owner.pk
-    release_ids(rows, [owner])
+        holder = locked[0]
+    if dedup.holds(holder):
+        return Fate.CONFLICT, holder.pk
+    release_ids(rows, [holder])
     return Fate.DONE, None

@@ -33,7 +33,7 @@ def dispatch(dedup, *args):
     return Job.objects.dispatch(add, args or (1, 2), dedup=dedup)
 
 
-def owner(**columns):
+def holder(**columns):
     """A job that has an id, until it has finished unless `columns` say otherwise."""
     return JobFactory(queue="default", **{"dedup_hold": "finished", **columns})
 
@@ -77,7 +77,7 @@ def test_014_one_job_of_an_id_that_is_taken_over():
     """The same where the id's former job has finished: its id moves once."""
     rounds, callers = 10 * TIMES, 16
     gate = threading.Barrier(callers)
-    former = [owner(succeeded=True, dedup_id=f"k{n}") for n in range(rounds)]
+    former = [holder(succeeded=True, dedup_id=f"k{n}") for n in range(rounds)]
 
     def dispatch_in_each_round(_):
         done = []
@@ -104,7 +104,7 @@ def test_014_one_job_of_an_id_that_is_taken_over():
 def test_a_rival_that_has_not_committed_is_waited_for(ends, inside, former):
     """If it commits its job is the answer; if it rolls back the id is ours."""
     if former:
-        owner(failed=True, dedup_id="k")
+        holder(failed=True, dedup_id="k")
     with caller() as rival, caller() as other:
         rival.begin()
         theirs = rival.do(dispatch, "k").job
@@ -120,11 +120,11 @@ def test_a_rival_that_has_not_committed_is_waited_for(ends, inside, former):
         done = ours.result(DEADLINE)
         if inside:
             other.commit()
-    holder = Job.objects.get(dedup_id="k")
-    assert done.job.pk == holder.pk
+    winner = Job.objects.get(dedup_id="k")
+    assert done.job.pk == winner.pk
     if ends == "commit":
         assert done.outcome == "skipped"
-        assert holder.pk == theirs.pk
+        assert winner.pk == theirs.pk
     else:
         assert done.added
         assert Job.objects.filter(pk=theirs.pk).count() == 0
@@ -281,7 +281,7 @@ def test_no_lock_stays_on_a_job_whose_claim_is_under_way(many, monkeypatch):
 )
 def test_a_slow_caller_does_not_hold_up_other_outcomes(work):
     """Whatever it has done, everybody else's jobs are claimed, renewed and settled."""
-    owner(succeeded=True, dedup_id="finished")
+    holder(succeeded=True, dedup_id="finished")
     dispatch("running")
     (running,) = claim()
     for number in range(20):
@@ -327,7 +327,7 @@ def test_a_skip_waits_for_no_lock():
     assert row(first)["suppressed"] == 2
 
 
-# --- The owner changes between look and lock
+# --- The holder changes between look and lock
 
 
 ASKED = [
@@ -388,8 +388,8 @@ def test_a_run_that_starts_between_look_and_change_keeps_its_arguments(asked):
 
 
 def test_an_id_that_moves_between_look_and_take_over():
-    """Two see a finished owner; the second finds that the first has taken the id."""
-    former = owner(succeeded=True, dedup_id="k")
+    """Two see a finished holder; the second finds that the first has taken the id."""
+    former = holder(succeeded=True, dedup_id="k")
     with caller() as other, paused(dedup_module, "holds", after=True) as pause:
         ours = other.start(dispatch, "k")
         pause.wait()
@@ -402,9 +402,9 @@ def test_an_id_that_moves_between_look_and_take_over():
     assert Job.objects.count() == 2
 
 
-def test_an_owner_that_is_removed_between_look_and_take_over():
+def test_a_holder_that_is_removed_between_look_and_take_over():
     """Its row is gone: the id is free, and nothing says that it does not exist."""
-    former = owner(succeeded=True, dedup_id="k")
+    former = holder(succeeded=True, dedup_id="k")
     with caller() as other, paused(dedup_module, "holds", after=True) as pause:
         ours = other.start(dispatch, "k")
         pause.wait()
@@ -417,7 +417,7 @@ def test_an_owner_that_is_removed_between_look_and_take_over():
 
 @pytest.mark.skipif(connection.vendor != "mysql", reason="InnoDB's own")
 @pytest.mark.parametrize("broken", [False, True], ids=["by key", "by dedup index"])
-def test_why_owners_are_locked_by_primary_key(broken, monkeypatch):
+def test_why_holders_are_locked_by_primary_key(broken, monkeypatch):
     """Who removes a job has locked its row, and then needs its entry in the dedup index."""
     if broken:
         decide = jobs.dispatch._pass_inside
@@ -426,7 +426,7 @@ def test_why_owners_are_locked_by_primary_key(broken, monkeypatch):
             return decide(rows, wanted, deadline, True)
 
         monkeypatch.setattr(jobs.dispatch, "_pass_inside", through_the_index)
-    job = owner(succeeded=True, dedup_id="k")
+    job = holder(succeeded=True, dedup_id="k")
     errors = []
     with caller() as pruner, caller() as other:
         pruner.begin()
@@ -550,8 +550,8 @@ def test_a_batch_waits_for_no_rows_of_other_callers(state, inside):
     """In a table of few rows, where to read them all would seem cheap."""
     keys = [f"k{number}" for number in range(20)]
     for key in keys:
-        owner(dedup_id=key, **state)
-    other = owner(dedup_id="other")
+        holder(dedup_id=key, **state)
+    other = holder(dedup_id="other")
     with caller() as slow, caller() as me:
         slow.begin()
         slow.do(Job.objects.select_for_update().get, pk=other.pk)

@@ -113,7 +113,7 @@ def test_a_dispatch_that_takes_the_id_over_first():
 
 
 def test_a_dispatch_that_finds_the_row_and_then_loses_it():
-    """It looks up the owner, prune removes that, and the dispatch makes a new job."""
+    """It looks up the holder, prune removes that, and the dispatch makes a new job."""
     old(**QUEUED, dedup_id="a", dedup_hold="finished")
     with (
         paused(duplicates, "find_holder", after=True) as pause,

@@ -136,10 +136,10 @@ class World(RuleBasedStateMachine):
             if many
             else bound_task.dispatch(number, 0)
         )
-        owner = next((pk for pk, job in self.jobs.items() if job.key == key), None)
-        if owner is not None and not self.jobs[owner].holds(self.now):
-            self.jobs[owner].key = owner = None
-        if owner is None:
+        holder = next((pk for pk, job in self.jobs.items() if job.key == key), None)
+        if holder is not None and not self.jobs[holder].holds(self.now):
+            self.jobs[holder].key = holder = None
+        if holder is None:
             assert done.outcome == "added"
             assert done.job.pk not in self.jobs
             hold = until or ("" if ttl else "finished")
@@ -148,8 +148,8 @@ class World(RuleBasedStateMachine):
                 key, [number, 0], self.now + delay, ttl, hold, ends
             )
             return
-        assert done.job.pk == owner
-        assert done.outcome == self.answer(self.jobs[owner], [number, 0], flags, delay)
+        assert done.job.pk == holder
+        assert done.outcome == self.answer(self.jobs[holder], [number, 0], flags, delay)
 
     def answer(self, job, args, flags, delay):
         job.suppressed += 1

@@ -45,7 +45,7 @@ def dispatch_many(specs, inside=False):
         return Job.objects.dispatch_many(specs)
 
 
-def owners(count, **traits):
+def holders(count, **traits):
     """Jobs that have the ids 0 to count - 1, in one insert."""
     return Job.objects.bulk_create(
         JobFactory.build(
@@ -131,7 +131,7 @@ def test_the_first_of_an_id_wins_and_answers_the_others(inside):
 @inside_or_not
 def test_several_dispatches_to_one_holder(inside):
     """All of them count, and the last replacement is the one that stays."""
-    owners(1)
+    holders(1)
     done = dispatch_many(
         [
             spec("0"),
@@ -159,7 +159,7 @@ def test_statements_are_few_however_many_ids(inside, state):
     for size in (20, 60):
         Job.objects.all().delete()
         if state != "new":
-            owners(size, **TRAITS[state])
+            holders(size, **TRAITS[state])
         specs = [spec(str(n)) for n in range(size)]
         random.Random(1).shuffle(specs)
         with statements() as sent:
@@ -175,7 +175,7 @@ def test_statements_are_few_however_many_ids(inside, state):
 @pytest.mark.parametrize("known", [0, 1000])
 def test_thousands_of_ids_in_no_order(known):
     """Each of them once, ids of jobs in the order of the specs."""
-    owners(known)
+    holders(known)
     names = [str(n) for n in range(2500)]
     random.Random(3).shuffle(names)
     done = Job.objects.dispatch_many(spec(name) for name in names)
@@ -192,9 +192,9 @@ def test_thousands_of_ids_in_no_order(known):
 
 
 @pytest.mark.skipif(settings.DATABASE == "sqlite", reason="a writer is alone")
-def test_owners_are_locked_by_ascending_primary_key():
+def test_holders_are_locked_by_ascending_primary_key():
     """In one statement for each slice, whatever the order of the specs."""
-    owners(5, succeeded=True)
+    holders(5, succeeded=True)
     with statements() as sent:
         Job.objects.dispatch_many([spec(str(n)) for n in (3, 1, 4, 0, 2)])
     (lock,) = [sql for sql in sent if "FOR UPDATE" in sql]

@@ -1,4 +1,4 @@
-"""The table of dedup: every owner x every way to hold the id x every flag, the whole row after.
+"""The table of dedup: every holder x every way to hold the id x every flag, the whole row after.
 
 What is expected stands here in full, by state and flag, and is not computed from the code.
 """
@@ -22,7 +22,7 @@ TTL = timedelta(minutes=10)
 OTHER_TTL = timedelta(minutes=3)
 ERROR = {"exception_class": "builtins.ValueError", "message": "as asked"}
 
-# The columns of each state of an owner.
+# The columns of each state of a holder.
 LEASE = {"status": "running", "worker": "w", "claims": 1, "started_at": DatabaseNow(-9)}
 ENDED = {"claims": 1, "attempts": 1, "finished_at": DatabaseNow(-2)}
 STATES = {
@@ -44,7 +44,7 @@ PENDING = ("pending", "delayed", "waiting for retry")
 RUNNING = ("running", "lease expired")
 FINISHED = ("succeeded", "failed", "cancelled")
 
-# How the owner was dispatched: the rules, whether its window is over, and whether it holds
+# How the holder was dispatched: the rules, whether its window is over, and whether it holds
 # the id while unfinished and when finished.
 HOLDING = {
     "by default": ({}, False, True, False),
@@ -151,7 +151,7 @@ def in_a_batch_in_a_transaction(specs):
 )
 def test_the_table(state, dispatch):
     """The word, the job and every column of every row are as the table has them."""
-    owners = make_owners(state)
+    holders = make_holders(state)
     before = rows()
     done = dispatch(
         [
@@ -164,11 +164,11 @@ def test_the_table(state, dispatch):
     after = rows()
     wrong = {
         (how, asked): [expected, seen]
-        for (how, asked), owner, one in zip(CASES, owners, done, strict=True)
+        for (how, asked), holder, one in zip(CASES, holders, done, strict=True)
         for expected, seen in [
             (
-                expectation(state, how, asked, before[owner]),
-                observation(before[owner], one, after),
+                expectation(state, how, asked, before[holder]),
+                observation(before[holder], one, after),
             )
         ]
         if expected != seen
@@ -199,29 +199,29 @@ def asking(asked, name):
     return Dedup(name, ttl=OTHER_TTL if "extend" in flags else None, **flags)
 
 
-def make_owners(state):
-    """One owner for each case, dispatched by its rules and then moved to its state."""
+def make_holders(state):
+    """One holder for each case, dispatched by its rules and then moved to its state."""
     specs = [
         add.using(dedup=Dedup(dedup_id(how, asked), **HOLDING[how][0])).spec(1, 2)
         for how, asked in CASES
     ]
-    owners = [one.job.pk for one in Job.objects.dispatch_many(specs)]
+    holders = [one.job.pk for one in Job.objects.dispatch_many(specs)]
     columns = dict(STATES[state])
     if columns.get("status") == "running":
         columns["processing_token"] = uuid4()
     if columns:
-        Job.objects.filter(pk__in=owners).update(**columns)
-    over = [pk for pk, (how, _) in zip(owners, CASES, strict=True) if HOLDING[how][1]]
+        Job.objects.filter(pk__in=holders).update(**columns)
+    over = [pk for pk, (how, _) in zip(holders, CASES, strict=True) if HOLDING[how][1]]
     Job.objects.filter(pk__in=over).update(dedup_until=DatabaseNow(-1))
-    return owners
+    return holders
 
 
 def rows():
     return {row["id"]: row for row in Job.objects.values()}
 
 
-def expectation(state, how, asked, owner):
-    """(word, which job is returned, changed columns of the owner, the new row or None)."""
+def expectation(state, how, asked, holder):
+    """(word, which job is returned, changed columns of the holder, the new row or None)."""
     rules, _, unfinished_holds, finished_holds = HOLDING[how]
     if not (finished_holds if state in FINISHED else unfinished_holds):
         released = {"dedup_id": None, "released_dedup_id": dedup_id(how, asked)}
@@ -242,7 +242,7 @@ def expectation(state, how, asked, owner):
             changed |= {"next_args": [9], "next_kwargs": {"b": 8}}
     if word == "extended" and "ttl" not in rules:
         word = "skipped"
-    return word, "owner", changed, None
+    return word, "holder", changed, None
 
 
 # The columns of a new job, beside those that are as every new job has them.
@@ -308,24 +308,24 @@ def window_of_the_new(asked):
     }
 
 
-def observation(owner, one, after):
+def observation(holder, one, after):
     """The same of what has happened."""
-    row = after[owner["id"]]
-    changed = {name: row[name] for name in row if row[name] != owner[name]}
+    row = after[holder["id"]]
+    changed = {name: row[name] for name in row if row[name] != holder[name]}
     moment = changed.get("last_suppressed_at")
     changed = {name: spelled(value, moment) for name, value in changed.items()}
     returned = after[one.job.pk]
     for name in ("status", "dedup_id", "args", "kwargs", "next_args", "rerun"):
         assert getattr(one.job, name) == returned[name]
-    if one.job.pk == owner["id"]:
-        return one.outcome.value, "owner", changed, None
+    if one.job.pk == holder["id"]:
+        return one.outcome.value, "holder", changed, None
     new = {
         name: spelled(value, returned["created_at"])
         for name, value in returned.items()
         if DEFAULTS.get(name, "none") != value
     }
     # The id is looked at by the way, and the token marks a bulk insert.
-    assert new.pop("dedup_id") == owner["dedup_id"]
+    assert new.pop("dedup_id") == holder["dedup_id"]
     del new["id"]
     new.pop("last_token", None)
     return one.outcome.value, "new", changed, new

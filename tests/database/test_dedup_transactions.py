@@ -74,8 +74,8 @@ def time_limit(seconds):
 
 
 @contextmanager
-def looking_past_the_owner():
-    """Let the next look at the owner see nothing, as if a rival committed just after it."""
+def looking_past_the_holder():
+    """Let the next look at the holder see nothing, as if a rival committed just after it."""
     looks = []
 
     def blind(real, nothing):
@@ -101,7 +101,7 @@ def looking_past_the_owner():
 def test_a_lost_insert_is_answered_outside(dispatch):
     """The insert fails; the next pass finds the winner."""
     winner = one().job
-    with looking_past_the_owner() as looks:
+    with looking_past_the_holder() as looks:
         done = dispatch()
     assert len(looks) == 2
     assert (done.job.pk, done.outcome) == (winner.pk, "skipped")
@@ -118,7 +118,7 @@ def test_018_a_lost_insert_leaves_the_callers_transaction_usable(dispatch, depth
             Effect.objects.create(name="before")
             if left > 1:
                 return work(left - 1)
-            with looking_past_the_owner() as looks:
+            with looking_past_the_holder() as looks:
                 done = dispatch()
             assert len(looks) == 2
             Effect.objects.create(name="after")
@@ -134,7 +134,7 @@ def test_018_a_lost_insert_leaves_the_callers_transaction_usable(dispatch, depth
 def _view(request, fails):
     for dispatch in (one, one, many):
         dispatch()
-    with looking_past_the_owner():
+    with looking_past_the_holder():
         one()
     Effect.objects.create(name="of the request")
     if fails == "fails":
@@ -166,7 +166,7 @@ def test_autocommit_turned_off(dispatch):
     transaction.set_autocommit(False)
     try:
         Effect.objects.create(name="before")
-        with looking_past_the_owner():
+        with looking_past_the_holder():
             done = dispatch()
         assert (done.job.pk, done.outcome) == (winner.pk, "skipped")
         assert dispatch("j").added
@@ -198,7 +198,7 @@ INSIDE = {
 troubles = pytest.mark.parametrize(
     "trouble", [name for name in TROUBLE if DATABASE in TROUBLE[name]]
 )
-# An owner, the dispatch, and the statement that meets the trouble.
+# A holder, the dispatch, and the statement that meets the trouble.
 WAYS = {
     "insert": (None, Dedup("k"), "INSERT"),
     "change of a holder": ("pending", Dedup("k", replace=True), "UPDATE {table}"),
@@ -371,8 +371,8 @@ def test_the_wait_for_a_rival_is_bounded(dispatch, inside, kind):
     """Then it says so, and the caller's transaction can go on without the job."""
     if kind != "new":
         finished = kind == "finished"
-        owner = {"queue": "default", "dedup_hold": "finished", "succeeded": finished}
-        JobFactory(dedup_id="k", **owner)
+        holder = {"queue": "default", "dedup_hold": "finished", "succeeded": finished}
+        JobFactory(dedup_id="k", **holder)
     before = table()
     wanted = Dedup("k", replace=kind == "pending")
     # On MySQL and MariaDB the session's own bound, in whole seconds, ends each wait.
@@ -509,7 +509,7 @@ def test_the_callers_lock_timeout_is_put_back(dispatch, usual):
         assert shown() == usual
         with pytest.raises(DedupConflict):
             dispatch("held", task=record_run)
-        with looking_past_the_owner():
+        with looking_past_the_holder():
             dispatch()
         assert shown() == usual
     assert shown() == "0"
@@ -543,7 +543,7 @@ def test_parameters_bound_by_the_server(dispatch, options):
         with transaction.atomic():
             assert dispatch("j").added
             assert dispatch(Dedup("j", replace=True)).outcome == "replaced"
-            with looking_past_the_owner():
+            with looking_past_the_holder():
                 assert not dispatch("j").added
         Job.objects.filter(dedup_id="k").cancel()
         assert dispatch().added

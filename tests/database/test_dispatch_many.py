@@ -303,7 +303,7 @@ def test_ids_out_of_order(small_chunks):
         assert row(answer.job)["dedup_id"] == answer.job.dedup_id == word
 
 
-def test_032_ended_owners():
+def test_032_ended_holders():
     """Their ids are taken over, all in the one batch."""
     former = many(keyed("a", "b", "c"))
     held = claim()
