@@ -79,8 +79,8 @@ class LeaseTask(Task):  # type: ignore[type-arg]
 
     def using(self, **options: Any) -> Self:
         """See django.tasks.Task.using(), OF_JOBS and LIMITS. Only for LIMITS is None a change."""
-        given = {name: options.pop(name, None) for name in OF_JOBS}
-        changes = {name: value for name, value in given.items() if value is not None}
+        of_job = {name: options.pop(name, None) for name in OF_JOBS}
+        changes = {name: value for name, value in of_job.items() if value is not None}
         if limits := {name: options.pop(name) for name in LIMITS if name in options}:
             _check_limits(**limits)
             changes["job_limits"] = (self.job_limits or {}) | limits

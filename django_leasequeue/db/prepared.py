@@ -50,12 +50,12 @@ def set_on_own_session(connection: Any, values: Mapping[str, str]) -> bool:
     Then nothing is set: a pooler would hand the session to others as it was left.
     """
     calls = ", ".join("SET_CONFIG(%s, %s, FALSE)" for _ in values)
-    given = [part for item in values.items() for part in item]
+    pairs = [part for item in values.items() for part in item]
     with connection.cursor() as cursor:
         # In one statement, since the next may go to another session.
         cursor.execute(
             f"SELECT {calls} WHERE PG_BACKEND_PID() = %s",
-            [*given, connection.connection.info.backend_pid],
+            [*pairs, connection.connection.info.backend_pid],
         )
         return cursor.fetchone() is not None
 

@@ -238,9 +238,11 @@ def claim(
     other, the values of the statement by name. Rows that another session has locked are passed
     over where the server can do that.
     """
-    is_alone = len(steps) == 1 and _sees_newest(transaction.get_connection(rows.db))
+    needs_no_block = len(steps) == 1 and _sees_newest(
+        transaction.get_connection(rows.db)
+    )
     found: list[ClaimedRow] = []
-    with contextlib.nullcontext() if is_alone else write_transaction(rows):
+    with contextlib.nullcontext() if needs_no_block else write_transaction(rows):
         for values in steps:
             if left := limit - len(found):
                 found += _claimed(rows, "CLAIM", {**values, "limit": left})
@@ -275,8 +277,8 @@ def claim_chosen(
             for _ in range(_READS):
                 if len(started) == limit:
                     break
-                given = {**values, "limit": width, "unwritable": passed}
-                found = _claimed(rows, name, given)
+                parameters = {**values, "limit": width, "unwritable": passed}
+                found = _claimed(rows, name, parameters)
                 admitted, again = admit(found, limit - len(started))
                 _start(rows, admitted, values)
                 started += admitted
@@ -368,8 +370,10 @@ def settle(
         if len(texts) > 1
         else {"result": texts.pop(), "results": None}
     )
-    is_alone = in_block if connection.in_atomic_block else _sees_newest(connection)
-    with contextlib.nullcontext() if is_alone else write_transaction(rows):
+    needs_no_block = (
+        in_block if connection.in_atomic_block else _sees_newest(connection)
+    )
+    with contextlib.nullcontext() if needs_no_block else write_transaction(rows):
         return _ids_of(rows, "SETTLE", held | written)
 
 
@@ -380,10 +384,10 @@ def _settle_in_two(
     in_block: bool,
 ) -> list[int]:
     connection = transaction.get_connection(rows.db)
-    is_alone = connection.in_atomic_block and in_block and len(results) == 1
+    needs_no_block = connection.in_atomic_block and in_block and len(results) == 1
     with (
         contextlib.suppress(_RowsChanged),
-        contextlib.nullcontext() if is_alone else write_transaction(rows),
+        contextlib.nullcontext() if needs_no_block else write_transaction(rows),
     ):
         ids = _ids_of(rows, "LOCK_HELD", held)
         if ids:

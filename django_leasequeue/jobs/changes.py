@@ -66,8 +66,8 @@ def columns_of(
     if asked.rerun:
         # Of the outcome only errors and events are kept. The columns of the new round come first,
         # since MySQL would otherwise read next arguments that are emptied already.
-        kept = {"errors", "events"} & columns.keys()
-        columns = new_round() | {name: columns[name] for name in kept}
+        carried_over = {"errors", "events"} & columns.keys()
+        columns = new_round() | {name: columns[name] for name in carried_over}
         columns["status"] = Status.PENDING
     elif asked.cancel and isinstance(outcome, RetryLater | Snoozed | Released):
         columns = {**columns, **cancelled()}
