@@ -45,7 +45,7 @@ STOPS = _files(
     "recycling",
     "sigterm",
     "steps",
-    "timeouts",
+    "timeout",
 )
 # The admin in a real browser, where neither Python nor the database makes a difference.
 BROWSER = "tests/browser"
@@ -103,7 +103,7 @@ PER_DATABASE = _files(
     "errors_outages",
     "prepared",
     "settler",
-    "background_schedules",
+    "scheduler",
     "idle_watch",
 )
 # What SQLite skips or can't show, and one server is enough for: pools, sessions and their limits,
@@ -147,7 +147,7 @@ PER_DJANGO = _files(
 # SQLite's driver; and README's first commands.
 PER_PYTHON = [
     *_files("concurrency", "sqlite", "workers"),
-    *_files("crash", "cancel", "demo", "readme", "sigkill", "sigterm", "timeouts"),
+    *_files("crash", "cancel", "demo", "readme", "sigkill", "sigterm", "timeout"),
 ]
 # What meets neither Django nor Python nor a database, but the package's own files.
 OWN_FILES = _files("unit", "catalog", "layers", "packaging", "site")

@@ -1,4 +1,4 @@
-"""worker.doubtful: what a server takes for a claim after its answer was lost is given back."""
+"""worker.child.claimer: what a server takes for a claim after its answer was lost is given back."""
 
 import os
 import socket

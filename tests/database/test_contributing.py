@@ -53,6 +53,15 @@ def test_links_lead_somewhere():
         assert (ROOT / target).exists(), target
 
 
+@pytest.mark.parametrize("folder", ["jobs", "db", "worker"])
+def test_each_file_has_tests_of_its_name_or_a_row_in_the_table(folder):
+    tests = [f"{path.stem}_" for path in ROOT.glob("tests/*/test_*.py")]
+    table = TEXT.partition("| file | tests |")[2].partition("\n\n")[0]
+    for path in (ROOT / PACKAGE / folder).rglob("[a-z]*.py"):
+        if not any(test.startswith(f"test_{path.stem}_") for test in tests):
+            assert f"`{path.relative_to(PACKAGE)}`" in table
+
+
 @pytest.mark.django_db(transaction=True)
 def test_a_job_takes_this_road(entered):
     road = TEXT.partition("## Follow one job")[2].partition("\n## ")[0]

@@ -1,4 +1,4 @@
-"""worker.runner on real rows: claimed, run and settled, on each database."""
+"""worker.run.runner on real rows: claimed, run and settled, on each database."""
 
 import json
 import sys

@@ -1,4 +1,4 @@
-"""worker.outage: sitting out trouble with the database."""
+"""worker.database: sitting out trouble with the database."""
 
 import logging
 

@@ -1,4 +1,4 @@
-"""worker.pipes: messages between a supervisor and its children."""
+"""worker.messages: messages between a supervisor and its children."""
 
 import itertools
 import os

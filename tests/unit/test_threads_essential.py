@@ -1,4 +1,4 @@
-"""worker.vital: no process goes on without a thread that it needs."""
+"""worker.threads: no process goes on without a thread that it needs."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""worker.handlers: what signals do while a worker runs."""
+"""worker.threads: what signals do while a worker runs."""
 
 import os
 import signal

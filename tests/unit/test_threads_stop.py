@@ -1,4 +1,4 @@
-"""worker.stop and worker.handlers: how a worker is told to end."""
+"""worker.threads: how a worker is told to end."""
 
 import os
 import signal

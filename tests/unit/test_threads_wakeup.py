@@ -1,4 +1,4 @@
-"""worker.wakeup: sleeping until there may be something to do."""
+"""worker.threads: sleeping until there may be something to do."""
 
 import signal
 import threading

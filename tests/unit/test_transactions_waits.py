@@ -1,4 +1,4 @@
-"""db.waits: a bound on waits goes along with the savepoint, as far as the driver lets it."""
+"""db.transactions: a bound on waits goes with the savepoint, as far as the driver lets it."""
 
 from types import SimpleNamespace
 

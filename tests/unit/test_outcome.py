@@ -1,4 +1,4 @@
-"""worker.runner: whatever a task does becomes an outcome, and nothing but its run ends."""
+"""worker.run.outcome: whatever a task does becomes an outcome, and nothing but its run ends."""
 
 import argparse
 import asyncio

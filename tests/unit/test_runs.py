@@ -1,4 +1,4 @@
-"""worker.pools: the threads that run jobs."""
+"""worker.child.runs: the threads that run jobs."""
 
 import threading
 

@@ -1,4 +1,4 @@
-"""The ticker: a thread that makes jobs of ticks, whatever is wrong with one schedule."""
+"""The scheduler: a thread that makes jobs of ticks, whatever is wrong with one schedule."""
 
 import contextlib
 import logging

@@ -1,4 +1,4 @@
-"""worker.slots: when the next child may start, and how many jobs it may take."""
+"""worker.supervisor.child_pool: when the next child may start, and how many jobs it may take."""
 
 from types import SimpleNamespace
 
