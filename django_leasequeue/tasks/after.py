@@ -2,31 +2,19 @@
 
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any
 
 from django.db.models import Model, QuerySet
 
-from django_leasequeue.dedup import check_text
 from django_leasequeue.tasks.job_spec import (
-    LONGEST_GROUP,
     Follows,
+    Group,
     JobSpec,
     Place,
     PreparedJob,
 )
 
 _IDS = range(1, 2**63)
-
-
-@dataclass(frozen=True, slots=True)
-class Group:
-    """All jobs that are dispatched with this label: `after=Group("import:7")`."""
-
-    label: str
-
-    def __post_init__(self) -> None:
-        check_text("The label of a Group", self.label, LONGEST_GROUP)
 
 
 def chain(*stages: JobSpec | Sequence[JobSpec]) -> list[JobSpec]:

@@ -54,7 +54,6 @@ if TYPE_CHECKING:
 
     from django_leasequeue.managers import Dispatch
     from django_leasequeue.models import Job
-    from django_leasequeue.tasks.after import Group
 
 #: What a job can be made of: a task, of either decorator, or the registered name of one.
 TaskLike: TypeAlias = "HasOptions | DjangoTask[..., Any] | str"
@@ -66,6 +65,16 @@ AT_ONCE = timedelta(0)
 # The integers that a JSON column stores unchanged on every database: MySQL makes floats of
 # others, or refuses them.
 _STORED_IN_JSON = range(-(2**63), 2**64)
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """All jobs that are dispatched with this label: `after=Group("import:7")`."""
+
+    label: str
+
+    def __post_init__(self) -> None:
+        check_text("The label of a Group", self.label, LONGEST_GROUP)
 
 
 class JobSpec(NamedTuple):

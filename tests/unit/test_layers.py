@@ -30,8 +30,10 @@ def test_no_import_cycles():
     """Imports in functions and those for type checkers count, too."""
     graph = grimp.build_graph("django_leasequeue", cache_dir=None)
     imports = {m: graph.find_modules_directly_imported_by(m) for m in graph.modules}
-    # Job has its manager, and the manager's annotations name Job.
-    imports["django_leasequeue.managers"].remove("django_leasequeue.models")
+    # Job has its manager, whose annotations name Job: as a result, and in `after`.
+    managers, models = "django_leasequeue.managers", "django_leasequeue.models"
+    imports[managers] -= {models}
+    imports["django_leasequeue.tasks.job_spec"] -= {managers, models}
     TopologicalSorter(imports).prepare()  # its CycleError names the modules
 
 
