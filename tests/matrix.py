@@ -113,11 +113,11 @@ ON_POSTGRES = _files(
 )
 # Parts of a worker that call the statements tested above. Their code is the same for MySQL and
 # MariaDB, so the usual run has them on MariaDB, whose time zone and locks show more.
-NOT_ON_MYSQL = _files("database", "background_schedules", "keeper", "runner", "settler")
+NOT_ON_MYSQL = _files("database", "scheduler", "keeper", "runner", "settler")
 # Tests of processes, signals and options, whose statements other tests send to every server.
 # The whole matrix has them on SQLite and PostgreSQL.
 ABOUT_PROCESSES = [
-    *_files("crash", "backend", "hooks", "poison", "recycling", "sigterm", "timeouts"),
+    *_files("crash", "backend", "hooks", "poison", "recycling", "sigterm", "timeout"),
     *_files("database", "backend_runs", "hooks_docs", "readme", "steps_docs"),
 ]
 # The files of tests/database that start most processes. They are a part of their own on
