@@ -418,7 +418,9 @@ def _defaults(
     fields = model._meta.concrete_fields
     defaults = {field.attname: field.get_default() for field in fields}
     fresh = {
-        field.attname: field.default for field in fields if callable(field.default)
+        field.attname: field.default
+        for field in fields
+        if field.has_default() and callable(field.default)
     }
     return defaults, fresh
 
