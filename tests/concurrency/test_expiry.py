@@ -6,7 +6,7 @@ A thread whose clock is moved acts after the expiry, the others act before it.
 import pytest
 from django.db import DatabaseError, connection
 
-from django_leasequeue import Dedup
+from django_leasequeue import Dedup, db
 from django_leasequeue.jobs import duplicates, expiry
 from django_leasequeue.models import Job
 from django_leasequeue.models.job import Expiry
@@ -71,13 +71,17 @@ def test_of_dispatches_beside_workers_one_gets_the_id():
     assert [one.kind for one in old.timeline()].count("expired") == 1
 
 
-def test_a_job_is_either_started_or_cancelled():
-    Job.objects.dispatch_many([add.using(expires=HOUR).spec(1, 2)] * 40)
-    *claims, _ = run_together([lambda: claim(10)] * 2 + [lambda: later(sweep)])
-    later(sweep, 2 * HOUR)
-    started = {job.id for jobs in claims for job in jobs}
-    for job in Job.objects.all():
-        assert job.status == ("running" if job.pk in started else "cancelled")
+def test_a_job_that_starts_during_its_check_is_not_cancelled():
+    job = dispatch(expires=HOUR).job
+    with (
+        paused(db, "write_transaction") as pause,
+        in_thread(lambda: later(sweep)) as worker,
+    ):
+        pause.wait()
+        assert ids(claim()) == [job.pk]
+        pause.resume()
+        worker.result()
+    assert row(job)["status"] == "running"
 
 
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="one lock for the whole file")
