@@ -56,7 +56,12 @@ POSTGRES_UNDURABLE = {
 MYSQL_UNDURABLE = {
     "innodb-doublewrite": "OFF",
     "innodb-flush-log-at-trx-commit": "0",
+    # MySQL's threads for its log spin, on processors that the tests need.
+    "loose-innodb-log-writer-threads": "OFF",
 }
+# Data that need not last is kept in memory, if there is ample room for all servers.
+MEMORY = Path("/dev/shm")
+ROOM_BYTES = 6 * 2**30
 
 
 class ServerFailed(Exception):
@@ -74,7 +79,8 @@ class Server:
         self.durable = durable
         # What differs from the usual, by the server's own names, with _ for -.
         self.settings = settings
-        self.base = Path(tempfile.mkdtemp(prefix=f"leasequeue-{self.kind}-"))
+        home = MEMORY if not durable and _memory_has_room() else None
+        self.base = Path(tempfile.mkdtemp(prefix=f"leasequeue-{self.kind}-", dir=home))
         self.data = self.base / "data"
         self.log = self.base / "log"
         self.process = None
@@ -319,6 +325,10 @@ def running(programs, durable=False, **settings):
     finally:
         for server in servers:
             server.stop()
+
+
+def _memory_has_room():
+    return os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).free > ROOM_BYTES
 
 
 def _has_it_already(path):
