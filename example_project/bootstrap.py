@@ -11,6 +11,7 @@ import os
 import shutil
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -25,6 +26,8 @@ APT = (
     "-o",
     "Acquire::Retries=3",
 )
+# The tests prepare in several threads, and only one apt-get can work at a time.
+_APT_LOCK = threading.Lock()
 
 
 class CannotInstall(Exception):
@@ -80,9 +83,9 @@ def apt_install(packages, purpose):
         raise CannotInstall(f"{advice}: sudo apt-get install {wanted}")
     print(f"Installing {wanted}, to {purpose} ...", flush=True)
     apt = [*prefix, "env", "DEBIAN_FRONTEND=noninteractive", *APT]
-    _apt_update(tuple(apt))
     install = ["install", "-y", "--no-remove", "--no-install-recommends"]
-    with _no_cluster(prefix):
+    with _APT_LOCK, _no_cluster(prefix):
+        _apt_update(tuple(apt))
         _run([*apt, *install, *packages], f"apt-get could not install {wanted}")
 
 

@@ -71,10 +71,14 @@ class Session:
         with self.words_of_progress(started):
             self.find_pythons()
             programs = self.find_servers()
-            with ThreadPoolExecutor(1) as beside:
-                made = beside.submit(self.make_environments)
+            # Before find_tools(), or pip would wait for the browser's installation.
+            extras = self.prepare_drivers()
+            with ThreadPoolExecutor(2) as beside:
+                made = beside.submit(self.make_environments, extras)
+                found = beside.submit(self.find_tools, programs)
                 with servers.running(programs.values()) as running:
                     made.result()
+                    found.result()
                     self.plan(dict(zip(programs, running, strict=True)))
                     self.runner.run(self.first)
                     self.runner.run(self.runs)
@@ -138,6 +142,11 @@ class Session:
             except ServerMissing as missing:
                 self.options.db.remove(name)
                 self.say_missing(str(missing))
+        return programs
+
+    def find_tools(self, programs):
+        """Find or install what some tests need beside these servers."""
+        install = not self.options.no_install
         if self.options.matrix and "mariadb-10.11" in programs:
             try:
                 machine.galera(install=install)
@@ -155,13 +164,13 @@ class Session:
                 machine.browser(install=install)
             except ServerMissing as missing:
                 self.say_missing(f"The admin in a browser: {missing}")
-        return programs
 
     def say_missing(self, sentence):
         """Note what is left out, which is a failure if everything is required."""
         (self.failures if self.options.require_all else self.left_out).append(sentence)
 
-    def make_environments(self):
+    def prepare_drivers(self):
+        """Install what the drivers are built with; return the package's extras to use."""
         extras = {"dev"}
         in_family = [name for name in self.options.db if kind_of(name) in MYSQL_FAMILY]
         if in_family:
@@ -173,6 +182,9 @@ class Session:
                 for name in in_family:
                     self.options.db.remove(name)
                 self.say_missing(f"MySQL and MariaDB: {error}")
+        return extras
+
+    def make_environments(self, extras):
         newest = max(self.python_of, key=numbers)
         if self.options.matrix:
             extras_of_newest = extras | {"deployment", "docs", "types"}
