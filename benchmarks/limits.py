@@ -5,6 +5,9 @@ concurrency keys, while SIGKILL strikes children, supervisors and both at once. 
 may more jobs of a key run than its limit: by the rows, which are looked at all the time, and
 by the tasks themselves, which hold locks that the kernel lets go when a process dies. In the
 end every job has run, and no slot is held. Exits with 1 if anything was wrong.
+
+Many jobs have rates, too. Each run records when it was claimed, and no window may have more of
+these starts than its limit. A claim killed before its task began is in the job's errors.
 """
 
 import contextlib
@@ -16,7 +19,9 @@ import sys
 import tempfile
 import threading
 import time
+from bisect import bisect_left
 from collections import Counter
+from datetime import datetime, timedelta
 from pathlib import Path
 
 import django
@@ -27,8 +32,10 @@ from benchmarks.options import parser_of
 from django_leasequeue import clock
 from tests import servers
 
-# By key; None is a job without one.
-LIMITS = {"one": 1, "two": 2, "three": 3, "five": 5, None: None}
+# By concurrency key.
+LIMITS = {"one": 1, "two": 2, "three": 3, "five": 5}
+# By rate key, the limit and its seconds. Jobs come a little faster than that.
+RATES = {"even": (1, 0.15), "burst": (7, 1), "long": (20, 3)}
 # Jobs a second, seconds of the longest, and between two kills.
 RATE, LONGEST, PAUSE = 40, 0.1, (0.3, 1.5)
 # Seconds in which all jobs must have ended once the kills are over, and for a stop.
@@ -41,6 +48,7 @@ SETTINGS = json.dumps(
         "LEASE": 20,
         "SAFETY_BUFFER": 1,
         "MAX_RECOVERIES": 1000,
+        "MAX_ERRORS": 1000,
     }
 )
 
@@ -82,6 +90,13 @@ def _run(options, entry, folder):
         watcher.close()
         found = [] if set(codes) == {0} else [f"The workers exited with {codes}."]
         found += watcher.found + _wrong(locks)
+        starts = _starts(locks)
+        fullest = {key: _fullest_window(starts, key) for key in RATES}
+        found += [
+            f"{count} jobs of {key!r} started within {RATES[key][1]} s."
+            for key, count in fullest.items()
+            if count > RATES[key][0]
+        ]
         if found:
             for worker in workers:
                 print(f"--- Worker {worker.number}:\n{worker.output()[-20000:]}")
@@ -89,6 +104,8 @@ def _run(options, entry, folder):
     print(
         f"{options.db}: {_count()} jobs, {told}, {watcher.looks} looks, the most at a time "
         f"{dict(watcher.most)}; all had ended {seconds:.1f} s after the last kill. "
+        f"{len(starts)} starts of {_rated_claims()} claims with rates, "
+        f"the most in a window {fullest}. "
         f"Seed {options.seed}. Wrong: {len(found)}."
     )
     for text in found[:20]:
@@ -130,19 +147,21 @@ def _strike(seconds, workers, dice, locks):
 
 def _dispatch(dice, locks):
     from benchmarks.tasks import hold
-    from django_leasequeue import Concurrency
+    from django_leasequeue import Concurrency, Rate
 
-    key = dice.choice(list(LIMITS))
-    limit = LIMITS[key]
-    concurrency = None if key is None else Concurrency(key, limit=limit)
+    keys = dict(dice.sample(sorted(LIMITS.items()), dice.choice([0, 1, 1, 1, 2])))
+    rates = dice.sample(sorted(RATES), dice.choice([0, 0, 0, 1, 1, 2]))
     bound_task = hold.using(
-        concurrency=concurrency,
+        concurrency=[Concurrency(key, limit) for key, limit in keys.items()],
+        rate=[Rate(key, *RATES[key]) for key in rates],
         queue=dice.choice(["x", "y"]),
         priority=dice.choice([0, 0, 0, 5]),
         delay=dice.choice([0, 0, 0, 0.5]),
         max_attempts=3,
     )
-    bound_task.dispatch(str(locks), key, limit, dice.random() * LONGEST)
+    bound_task.dispatch(
+        str(locks), keys, rates, dice.random() * LONGEST, dice.random() < 0.1
+    )
 
 
 class Watcher:
@@ -169,7 +188,11 @@ class Watcher:
                 running = Job.objects.running().filter(
                     processing_until__gt=DatabaseNow(), concurrency_key__isnull=False
                 )
-                counts = Counter(running.values_list("concurrency_key", flat=True))
+                counts = Counter(
+                    key
+                    for args in running.values_list("args", flat=True)
+                    for key in args[1]
+                )
                 self.looks += 1
                 for key, count in counts.items():
                     self.most[key] = max(self.most[key], count)
@@ -194,6 +217,35 @@ def _count():
     return Job.objects.count()
 
 
+def _rated_claims():
+    from django_leasequeue.models import Job
+
+    return sum(job.claims for job in Job.objects.all() if job.args[2])
+
+
+def _starts(locks):
+    """Return the rate keys of each start that has any, by job and time."""
+    from django_leasequeue.models import Job
+
+    lines = (locks / "starts").read_text().splitlines()
+    found = [(job, at, rates) for job, _, at, rates in map(json.loads, lines)]
+    for job in Job.objects.all():
+        deaths = [error for error in job.errors if "death" in error]
+        found += [(job.pk, error["started_at"], job.args[2]) for error in deaths]
+    return {
+        (job, datetime.fromisoformat(at)): rates for job, at, rates in found if rates
+    }
+
+
+def _fullest_window(starts, key):
+    """Return the most starts of a rate key that any window has."""
+    times = sorted(at for (_, at), rates in starts.items() if key in rates)
+    per = timedelta(seconds=RATES[key][1])
+    return max(
+        (bisect_left(times, at + per) - n for n, at in enumerate(times)), default=0
+    )
+
+
 def _wrong(locks):
     """Return what is wrong in the end, as sentences."""
     from django_leasequeue.concurrency import slots
@@ -204,7 +256,7 @@ def _wrong(locks):
         f"Job {job.pk} ended as {job.status}: {job.errors[-1:]}."
         for job in Job.objects.exclude(status=Status.SUCCEEDED)
     ]
-    for key in filter(None, LIMITS):
+    for key in LIMITS:
         if held := slots.holders(Job.objects.all(), key):
             found.append(f"A slot of {key!r} is held by {held}.")
     return found + [

@@ -2,6 +2,7 @@
 
 import contextlib
 import fcntl
+import json
 import os
 import time
 
@@ -10,7 +11,7 @@ from django.db.models import F
 
 from benchmarks.models import ChaosEffect, Row
 from benchmarks.record import touch
-from django_leasequeue import Snooze, clock, task
+from django_leasequeue import Retry, Snooze, clock, task
 
 # Of a job of `chaos_steps`.
 STEPS = 3
@@ -41,24 +42,40 @@ def atomic_noop(number: int) -> None:
     touch(number)
 
 
-@task(name="hold")
-def hold(folder: str, key: str | None, limit: int | None, seconds: float) -> None:
-    """Hold one of so many locks for some time; tell if all are held by others.
+@task(name="hold", takes_context=True)
+def hold(
+    context,
+    folder: str,
+    keys: dict[str, int],
+    rates: list[str],
+    seconds: float,
+    fails: bool,
+) -> None:
+    """Record the start, then hold a lock of each key for some time. `fails`: the first time."""
+    start = [*context.fence, context._job.claimed_at.isoformat(), rates]
+    with open(f"{folder}/starts", "ab", buffering=0) as starts:
+        starts.write(json.dumps(start).encode() + b"\n")
+    with contextlib.ExitStack() as held:
+        for key, limit in keys.items():
+            _lock_one(held, folder, key, limit)
+        time.sleep(seconds)
+    if fails and context.attempt == 1:
+        raise Retry(0)
+
+
+def _lock_one(held: contextlib.ExitStack, folder: str, key: str, limit: int) -> None:
+    """Take one of so many locks; tell if all are held by others.
 
     The kernel lets a lock go when the process dies that has it.
     """
-    with contextlib.ExitStack() as held:
-        for number in range(limit or 0):
-            file = os.open(f"{folder}/{key}.{number}", os.O_CREAT | os.O_RDWR)
-            held.callback(os.close, file)
-            with contextlib.suppress(BlockingIOError):
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-        else:
-            if limit is not None:
-                with open(f"{folder}/overlaps", "a") as overlaps:
-                    overlaps.write(f"{key} by process {os.getpid()}\n")
-        time.sleep(seconds)
+    for number in range(limit):
+        file = os.open(f"{folder}/{key}.{number}", os.O_CREAT | os.O_RDWR)
+        held.callback(os.close, file)
+        with contextlib.suppress(BlockingIOError):
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return
+    with open(f"{folder}/overlaps", "a") as overlaps:
+        overlaps.write(f"{key} by process {os.getpid()}\n")
 
 
 @task(name="chaos", takes_context=True)

@@ -1,6 +1,6 @@
 """A job queue in the database that a Django project already has."""
 
-from django_leasequeue.concurrency import Concurrency
+from django_leasequeue.concurrency import Concurrency, Rate
 from django_leasequeue.dedup import Dedup
 from django_leasequeue.exceptions import Cancel, Discard, Retry, Snooze
 from django_leasequeue.tasks.after import chain
@@ -16,6 +16,7 @@ __all__ = [
     "Discard",
     "Group",
     "JobSpec",
+    "Rate",
     "Retry",
     "Snooze",
     "Task",

@@ -19,7 +19,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db, jobs
 from django_leasequeue.clock import INHERIT, Duration, Expires, Timeout
-from django_leasequeue.concurrency import Concurrency, slots
+from django_leasequeue.concurrency import Concurrencies, Rates, lines, slots
 from django_leasequeue.dedup import Dedup, DispatchOutcome
 from django_leasequeue.exceptions import WaitTimeout
 from django_leasequeue.jobs import causes, expiry, groups, lease, steps
@@ -155,9 +155,10 @@ class JobQuerySet(VerbQuerySet["Job"]):
         after_group: str | None = None,
         after: After = None,
         even_if_failed: bool | None = None,
-        concurrency: str | Concurrency | None = None,
+        concurrency: Concurrencies | None = None,
         timeout: Timeout = INHERIT,
         expires: Expires = INHERIT,
+        rate: Rates | None = None,
     ) -> Dispatch:
         """Store a job, or find the one that holds its dedup id, in the caller's transaction.
 
@@ -167,7 +168,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         database's clock; or `run_at`: an aware datetime. `group`: a label. `meta`: a dict of
         the caller's own. `dedup`: an id or a Dedup. `after_group`: the job starts once no job
         of this group waits or runs. `concurrency`: a key, of which one job runs at a time, or
-        a Concurrency, instead of the task's own.
+        a Concurrency; `rate`: a Rate; each may be a list, and replaces the task's own.
 
         `timeout`: seconds or a timedelta that a run may take. `expires`: seconds or a timedelta
         from now, or an aware datetime; a job that has not started by then is cancelled. Both are
@@ -198,6 +199,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
             expires=expires,
             after=after,
             even_if_failed=even_if_failed,
+            rate=rate,
         )
         prepared = prepare_job(spec)
         rows = self._rows()
@@ -420,10 +422,19 @@ class JobQuerySet(VerbQuerySet["Job"]):
         expired: bool = True,
         since: float | None = None,
         alone: bool = False,
+        at_once: int | None = None,
     ) -> Claim:
         """See jobs.claim.claim."""
         return jobs.claim.claim(
-            self._rows(), selection, limit, token, worker, expired, since, alone
+            self._rows(),
+            selection,
+            limit,
+            token,
+            worker,
+            expired,
+            since,
+            alone,
+            at_once,
         )
 
     @alters_data
@@ -437,9 +448,14 @@ class JobQuerySet(VerbQuerySet["Job"]):
         return slots.wake_forgotten(self._rows(), after)
 
     @alters_data
+    def start_left_behind(self) -> None:
+        """See jobs.groups.start_left_behind."""
+        groups.start_left_behind(self._rows())
+
+    @alters_data
     def prune_slots(self) -> int:
-        """See concurrency.slots.prune."""
-        return slots.prune(self._rows())
+        """See concurrency.slots.prune and concurrency.lines.prune."""
+        return slots.prune(self._rows()) + lines.prune(self._rows())
 
     def cancel_requested(self, tokens: list[UUID]) -> dict[UUID, set[int]]:
         """See jobs.cancel.requested."""

@@ -3,6 +3,7 @@
 from array import array
 from typing import Any
 
+from django.db.migrations import AddIndex
 from django.db.migrations.operations.base import Operation
 from django.db.models import F, Window
 from django.db.models.functions import RowNumber
@@ -160,3 +161,26 @@ class LeaveRoom(_Statements):
 
     def describe(self) -> str:
         return f"Have PostgreSQL leave room in the pages of {self.model}"
+
+
+class AddPartialIndex(AddIndex):
+    """Add an index on databases that have partial ones, and none on MySQL and MariaDB.
+
+    In a migration with `atomic = False`, PostgreSQL builds it while jobs are written.
+    """
+
+    def database_forwards(
+        self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
+    ) -> None:
+        """Make the index."""
+        model = to_state.apps.get_model(app_label, self.model_name)
+        if self.allow_migrate_model(schema_editor.connection.alias, model):
+            db.add_partial_index(schema_editor, model, self.index)
+
+    def database_backwards(
+        self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
+    ) -> None:
+        """Drop the index."""
+        model = from_state.apps.get_model(app_label, self.model_name)
+        if self.allow_migrate_model(schema_editor.connection.alias, model):
+            db.drop_partial_index(schema_editor, self.index)

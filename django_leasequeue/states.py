@@ -24,6 +24,14 @@ class Status(models.TextChoices):
 AWAITS_SLOT, AWAITS_GROUP = 1, 2
 # The jobs that it follows have not all succeeded yet.
 AWAITS_JOBS = 3
+# A limited job, which has a rate or several concurrency keys, has LIMITED instead of 0, in every
+# status. Workers of release 0.1.0 don't know these limits, and claim only jobs with 0. AWAITS_TURN:
+# it waits in the line of one of its limits.
+LIMITED, AWAITS_TURN = 4, 5
+# Its own value for the wait for a group, since those workers would turn AWAITS_GROUP into 0.
+LIMITED_AWAITS_GROUP = 6
+GROUP_WAITS = (AWAITS_GROUP, LIMITED_AWAITS_GROUP)
+BLOCKED_VALUES = range(LIMITED_AWAITS_GROUP + 1)
 
 FINAL = frozenset({Status.SUCCEEDED, Status.FAILED, Status.CANCELLED})
 

@@ -57,6 +57,7 @@ STATEMENTS = _files(
     "cancel",
     "claim",
     "concurrency",
+    "rates",
     "inserts",
     "lanes",
     "locks",

@@ -21,14 +21,14 @@ BETWEEN = 0.002  # seconds between the look and the mark, so that others come be
 def main():
     from django_leasequeue import db
 
-    look = db.lanes
+    look = db.lanes_and_lines
 
     def lanes(*args):
         found = look(*args)
         time.sleep(BETWEEN)
         return found
 
-    db.lanes = lanes
+    db.lanes_and_lines = lanes
     for line in sys.stdin:
         order = json.loads(line)
         use(order["file"], order["mode"])

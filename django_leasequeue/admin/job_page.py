@@ -28,10 +28,11 @@ from django_leasequeue.history import LONGEST_RESULT
 from django_leasequeue.jobs import dependencies
 from django_leasequeue.models import GroupWait, Job, Step
 from django_leasequeue.states import (
-    AWAITS_GROUP,
     AWAITS_JOBS,
     AWAITS_SLOT,
+    AWAITS_TURN,
     FINAL,
+    GROUP_WAITS,
     Status,
 )
 from django_leasequeue.tasks import job_spec
@@ -94,7 +95,9 @@ def _waiting(job: JobRow, now: datetime) -> Any:
         text = _("waits for other jobs, due for %(span)s") % {
             "span": _between(due, now)
         }
-    elif job.blocked == AWAITS_GROUP:
+    elif job.blocked == AWAITS_TURN:
+        text = _("waits for a limit, due for %(span)s") % {"span": _between(due, now)}
+    elif job.blocked in GROUP_WAITS:
         text = _("waits for a group, due for %(span)s") % {"span": _between(due, now)}
     else:
         text = _("has waited for %(span)s") % {"span": _between(due, now)}

@@ -65,6 +65,7 @@ OPTIONAL = {
         "last_suppressed_at",
         "concurrency_key",
         "concurrency_limit",
+        "limits",
         "blocked",
         "schedule",
         "tick",
@@ -183,6 +184,7 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
         group(
             _("Concurrency and schedule"),
             ("concurrency_key", "concurrency_limit", "blocked", "awaited_group"),
+            *_values("limits"),
             ("schedule", *_times("tick")),
         ),
     )

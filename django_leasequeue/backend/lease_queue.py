@@ -27,6 +27,7 @@ from django_leasequeue.backend.task import (
     FOR_ALL,
     LeaseTask,
     difference,
+    keys_of_using,
     of_backend,
     options_of,
 )
@@ -132,6 +133,7 @@ class LeaseQueueBackend(BaseTaskBackend):
                 max_attempts=attempts,
                 dedup=dedup,
                 **wanted,
+                **keys_of_using(task),
             )
         except UndiscoverableTask as error:
             raise InvalidTask(str(error)) from error

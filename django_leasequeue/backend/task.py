@@ -29,6 +29,8 @@ OF_JOBS = (
     "after",
     "even_if_failed",
     "meta",
+    "concurrency",
+    "rate",
 )
 # Options of the task that using() may override for a single job. None switches them off.
 LIMITS = ("timeout", "expires")
@@ -59,6 +61,8 @@ class LeaseTask(Task):  # type: ignore[type-arg]
     after: Any = _option()
     even_if_failed: bool | None = _option()
     meta: dict[str, Any] | None = _option()
+    concurrency: Any = _option()
+    rate: Any = _option()
     max_recoveries: int | None = _option()
     backoff: Any = _option()
     timeout: Any = _option(INHERIT)
@@ -111,6 +115,10 @@ class LeaseTask(Task):  # type: ignore[type-arg]
                 f"{name} of using() is for enqueue(). Pass {name}= to dispatch()."
             )
         known = registry.get(self.module_path)
+        for name in keys_of_using(self):
+            raise TypeError(
+                f"{name} of using() is for enqueue(). Pass {name}= to dispatch()."
+            )
         defaults = getattr(self.get_backend(), "defaults", {})
         return options_of(self, defaults, known.adapter, known.place)
 
@@ -148,7 +156,7 @@ def options_of(
     Raises TypeError or ValueError for an option that can't be.
     """
     options: dict[str, Any] = {}
-    for name in ("max_attempts", "dedup", *OF_RUNS):
+    for name in ("max_attempts", "dedup", "concurrency", "rate", *OF_RUNS):
         left_out = INHERIT if name in LIMITS else None
         value = getattr(task, name, left_out)
         if value is left_out:
@@ -165,6 +173,17 @@ def options_of(
         adapter=adapter,
         **options,
     )
+
+
+def keys_of_using(task: "Task[..., Any]") -> dict[str, Any]:
+    """Return the concurrency keys and rates that using() has set, as options of a dispatch."""
+    given = {name: getattr(task, name, None) for name in ("concurrency", "rate")}
+    defined = getattr(registry.get(task.module_path).adapter, "task", None)
+    return {
+        name: value
+        for name, value in given.items()
+        if value is not None and value != getattr(defined, name, None)
+    }
 
 
 def difference(task: "Task[..., Any]", known: "Task[..., Any]") -> str | None:

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from django.tasks import Task
 
     from django_leasequeue.clock import Expires, Timeout
+    from django_leasequeue.concurrency import Concurrencies, Rates
     from django_leasequeue.dedup import Dedup
     from django_leasequeue.tasks.job_spec import After, DjangoKeywords
     from django_leasequeue.tasks.options import TaskOptions
@@ -47,6 +48,8 @@ if TYPE_CHECKING:
             meta: Mapping[str, Any] | None = None,
             timeout: Timeout = ...,
             expires: Expires = ...,
+            concurrency: Concurrencies | None = None,
+            rate: Rates | None = None,
         ) -> "LeaseTask[P, R]":
             """See backend.task.LeaseTask.using()."""
             ...

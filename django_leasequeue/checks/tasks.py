@@ -102,16 +102,17 @@ def check_atomic_tasks(task: TaskOptions) -> Iterator[CheckMessage]:
 def check_limits(task: TaskOptions) -> Iterator[CheckMessage]:
     """Tasks whose own concurrency keys exempt them from the limits of their queues."""
     limit = conf.concurrency(task.queue)
-    if task.limits is None or limit is None:
+    keys = [one.key for one in task.concurrency_keys]
+    if not keys or limit is None:
         return
     shared = of_queue(task.queue, limit).key
-    if task.limits.key != shared:
+    if shared not in keys:
         yield new_message(
             "W206",
-            f"The task {task.name!r} has the concurrency key {task.limits.key!r}, so the "
+            f"The task {task.name!r} has the concurrency key {keys[0]!r}, so the "
             f"limit of its queue {task.queue!r}, CONCURRENCY {limit}, does not count its "
             "jobs.",
-            f"A job has one key. Drop the task's, or share the queue's: {shared!r}.",
+            f"Drop the task's key, or list the queue's too: Concurrency({shared!r}, {limit}).",
         )
 
 

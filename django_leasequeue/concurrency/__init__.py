@@ -1,18 +1,27 @@
-"""Concurrency keys: at most so many jobs of one key run at a time.
+"""Limits: so many jobs of a key run at a time (Concurrency), or start in a window (Rate).
 
-This file has the option and its check; slots.py who has a slot, and whom a free one wakes;
-admission.py which of the jobs that a claim has locked may start.
+This file has the options and their checks; admission.py which of the jobs that a claim has locked
+may start; slots.py who has a slot, and whom a free one wakes; window.py the rule of a rate;
+lines.py where jobs wait that have a rate or several keys.
 """
 
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import lru_cache
+from hashlib import blake2b
 from string import Formatter
-from typing import Any
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
+from django_leasequeue.clock import Duration, seconds
 from django_leasequeue.dedup import LARGEST, check_text, check_whole
 
 LONGEST_KEY = 255
+# Concurrency keys, and rates, of one task, dispatch or queue. A claim locks a row for each.
+MOST_LIMITS = 10
+# Seconds of a rate's window. SQLite's clock counts milliseconds.
+SHORTEST_WINDOW = 0.001
 # Of a limit, as errors tell them.
 _BOUNDS = f"at least 1 and at most {LARGEST:,}"
 # The types of arguments whose text in a key is plain to see.
@@ -46,6 +55,33 @@ class Concurrency:
             raise TypeError(f"supersedes must be True or False, not {kind}.")
 
 
+@dataclass(frozen=True, slots=True)
+class Rate:
+    """At most `limit` jobs of one `key` start in any `per` seconds, on all workers together.
+
+    `key`: as that of a Concurrency. Rates share their count if both `key` and `per` are equal.
+    `limit`: a whole number, at least 1. `per`: seconds or a timedelta, at least a millisecond.
+
+    Raises ValueError or TypeError for anything else.
+    """
+
+    key: str
+    limit: int
+    per: Duration
+
+    def __post_init__(self) -> None:
+        check_text("rate key", self.key, LONGEST_KEY)
+        check_whole("The limit of a rate", self.limit, bounds=_BOUNDS)
+        per = seconds(self.per, what="per", minimum=SHORTEST_WINDOW)
+        object.__setattr__(self, "per", per)
+
+
+#: What the options `concurrency` and `rate` take.
+Concurrencies: TypeAlias = str | Concurrency | Sequence[str | Concurrency]
+Rates: TypeAlias = Rate | Sequence[Rate]
+_Option = TypeVar("_Option", Concurrency, Rate)
+
+
 def as_concurrency(wanted: str | Concurrency | None) -> Concurrency | None:
     """Return a key, given as text or as Concurrency, as Concurrency."""
     if wanted is None or isinstance(wanted, Concurrency):
@@ -53,16 +89,58 @@ def as_concurrency(wanted: str | Concurrency | None) -> Concurrency | None:
     return Concurrency(wanted)
 
 
+def as_concurrencies(wanted: Concurrencies | None) -> tuple[Concurrency, ...]:
+    """Return the keys of the option `concurrency`; raise TypeError or ValueError if it is wrong."""
+    found = tuple(
+        one if isinstance(one, Concurrency) else Concurrency(one)
+        for one in _listed("concurrency", wanted)
+    )
+    if any(one.supersedes for one in found[1:]):
+        raise ValueError(
+            "Only the first of several concurrency keys can have supersedes=True."
+        )
+    return found
+
+
+def as_rates(wanted: Rates | None) -> tuple[Rate, ...]:
+    """Return the rates of the option `rate`; raise TypeError or ValueError if it is wrong."""
+    found = _listed("rate", wanted)
+    for one in found:
+        if not isinstance(one, Rate):
+            raise TypeError(
+                "rate must be a Rate, such as Rate('api', 100, per=60), or a list of "
+                f"them, not {one!r}."
+            )
+    return found
+
+
+def _listed(option: str, wanted: Any) -> tuple[Any, ...]:
+    if not isinstance(wanted, list | tuple):
+        return () if wanted is None else (wanted,)
+    if len(wanted) > MOST_LIMITS:
+        raise ValueError(
+            f"{option} takes at most {MOST_LIMITS} limits, not {len(wanted)}."
+        )
+    return tuple(wanted)
+
+
+def queue_key(queue: str) -> str:
+    """Return the key of the limits that the settings give a whole queue."""
+    return f"queue:{queue}"
+
+
 def of_queue(queue: str, limit: int) -> Concurrency:
     """Return the limit of a whole queue, the setting CONCURRENCY in QUEUES, as Concurrency."""
-    return Concurrency(f"queue:{queue}", limit)
+    return Concurrency(queue_key(queue), limit)
 
 
-def check_format(task: str, key: str, signature: inspect.Signature) -> None:
+def check_format(
+    task: str, wanted: Concurrency | Rate, signature: inspect.Signature
+) -> None:
     """Raise ValueError unless the key can be filled in with the task's arguments."""
-    where = f"The concurrency key {key!r} of {task!r}"
+    where = _named(wanted, task)
     try:
-        parts = list(Formatter().parse(key))
+        parts = list(Formatter().parse(wanted.key))
     except ValueError as error:
         raise ValueError(f"{where} is no format: {error}.") from None
     known = [
@@ -87,13 +165,13 @@ def check_format(task: str, key: str, signature: inspect.Signature) -> None:
 
 
 def filled_in(
-    wanted: Concurrency,
+    wanted: _Option,
     task: str,
     signature: inspect.Signature,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
-) -> Concurrency:
-    """Return the concurrency with its key filled in with these arguments, which fit the signature.
+) -> _Option:
+    """Return the limit with its key filled in with these arguments, which fit the signature.
 
     Raises TypeError for an argument that is neither text, number, bool nor None, ValueError
     for a key that is empty or too long.
@@ -106,12 +184,91 @@ def filled_in(
         if name is not None and not isinstance(bound.arguments[name], _PLAIN):
             kind = type(bound.arguments[name]).__name__
             raise TypeError(
-                f"The concurrency key {wanted.key!r} of {task!r} needs a text or a number "
+                f"{_named(wanted, task)} needs a text or a number "
                 f"for {name}, not {kind}."
             )
     try:
         return replace(wanted, key=wanted.key.format(**bound.arguments))
     except ValueError as error:
         raise ValueError(
-            f"The concurrency key {wanted.key!r} of {task!r}, with these arguments: {error}"
+            f"{_named(wanted, task)}, with these arguments: {error}"
         ) from None
+
+
+def _named(wanted: Concurrency | Rate, task: str) -> str:
+    kind = "rate" if isinstance(wanted, Rate) else "concurrency"
+    return f"The {kind} key {wanted.key!r} of {task!r}"
+
+
+# Limits as a job's row has them
+
+
+class Limit(NamedTuple):
+    """One limit of a job: a rate, or with `per` None a concurrency key."""
+
+    key: str
+    limit: int
+    per: float | None = None
+
+    @classmethod
+    def of(cls, option: Concurrency | Rate) -> "Limit":
+        """Return the limit that an option asks for."""
+        return cls(option.key, option.limit, getattr(option, "per", None))
+
+    @property
+    def line(self) -> int:
+        """The id of the line in which jobs wait for it."""
+        return line_id(self.key, self.per)
+
+
+@lru_cache(maxsize=4096)
+def line_id(key: str, per: float | None = None) -> int:
+    """Return the id of a limit's WaitingLine: 63 bits of a hash, so that no lookup is needed."""
+    name = f"{float(per or 0)!r} {key}".encode()
+    return int.from_bytes(blake2b(name, digest_size=8).digest()) >> 1
+
+
+def limit_columns(limits: Iterable[Limit]) -> dict[str, Any]:
+    """Return the columns of a job that has these limits. Of two that share a count, the smaller.
+
+    `concurrency_key` and `concurrency_limit` have the first concurrency key. `limits` has all
+    limits, unless these two columns say everything.
+    """
+    smallest: dict[tuple[str, float | None], Limit] = {}
+    for one in sorted(limits, key=lambda one: one.per is not None):
+        smallest[one.key, one.per] = min(one, smallest.get((one.key, one.per), one))
+    first = next((one for one in smallest.values() if one.per is None), None)
+    stored = [
+        {name: value for name, value in one._asdict().items() if value is not None}
+        for one in smallest.values()
+    ]
+    return {
+        "concurrency_key": first and first.key,
+        "concurrency_limit": first and first.limit,
+        "limits": stored if len(stored) > (first is not None) else None,
+    }
+
+
+def read_limits(stored: Any) -> list[Limit]:
+    """Return the limits in a job's column `limits`, without entries that were broken by hand."""
+    found = []
+    for entry in stored if isinstance(stored, list) else ():
+        with suppress(TypeError, ValueError):
+            found.append(
+                Limit.of(Rate(**entry) if "per" in entry else Concurrency(**entry))
+            )
+    return found
+
+
+def limits_of(job: Any) -> list[Limit]:
+    """Return all limits of a job, or of a row with the columns of limit_columns()."""
+    if job.limits is None and job.concurrency_key is not None:
+        return [Limit(job.concurrency_key, job.concurrency_limit or 1)]
+    return read_limits(job.limits)
+
+
+def concurrency_keys(job: Any) -> list[str]:
+    """Return the keys of which a job has a slot while it runs."""
+    if job.limits is None:
+        return [] if job.concurrency_key is None else [job.concurrency_key]
+    return [one.key for one in read_limits(job.limits) if one.per is None]

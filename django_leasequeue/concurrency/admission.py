@@ -1,19 +1,20 @@
-"""Admission: which of the jobs that a claim has locked get a slot and start; the others wait."""
+"""Admission: which of the jobs that a claim has locked may start; the others wait."""
 
-import random
-import time
 from dataclasses import dataclass, field
 from typing import Any
 
 from django.db.models import Case, Q, QuerySet, TextField, Value, When
 
 from django_leasequeue import db
+from django_leasequeue.concurrency import Limit, read_limits
+from django_leasequeue.concurrency.lines import Lines, report_freed
 from django_leasequeue.concurrency.slots import (
     INDEX,
     ORDER,
     PENDING,
     Holder,
     as_far_as_possible,
+    attempts,
     first_waiting,
     read_holders,
     slots_of,
@@ -21,11 +22,8 @@ from django_leasequeue.concurrency.slots import (
     wake,
     wake_for_free_slots,
 )
-from django_leasequeue.fields import JSONTextField
+from django_leasequeue.fields import JSONTextField, read_json
 from django_leasequeue.states import AWAITS_SLOT
-
-# How often a claim tries to lock a key that another claim has locked, and the pause in seconds.
-_TIMES, _PAUSE = 5, 0.003
 
 
 class MissingSlots(Exception):
@@ -50,11 +48,15 @@ class _KeySlots:
     # Jobs that this claim has woken, since they come before one that it has locked.
     woken: set[int] = field(default_factory=set)
 
-    def is_full_for(self, job: db.ClaimedRow) -> bool:
+    def is_full_for(self, job: db.ClaimedRow, limit: int) -> bool:
         """Whether the job's limit forbids one more."""
-        # A row that was written by hand may have none, which counts as 1.
-        in_use = len(self.holders) + len(self.woken - {job.id})
-        return in_use >= (job.concurrency_limit or 1)
+        return len(self.holders) + len(self.woken - {job.id}) >= limit
+
+    def give_to(self, job: db.ClaimedRow) -> None:
+        """Give the job a slot."""
+        self.woken.discard(job.id)
+        self.holders.append((job.id, job.claims))
+        self.is_changed = True
 
 
 class Admission:
@@ -72,6 +74,10 @@ class Admission:
         self._full: set[str] = set()
         # Jobs that were passed over, since another claim has locked their key.
         self._passed: set[int] = set()
+        # Keys for which limited jobs wait, with the number of slots that were in use.
+        self._awaited: dict[str, int] = {}
+        #: Whether limited jobs were put into lines or woken.
+        self.moved_lines = False
 
     @property
     def saw_keys(self) -> bool:
@@ -83,15 +89,77 @@ class Admission:
     ) -> tuple[list[db.ClaimedRow], bool]:
         """Return those that start, at most `most`, and whether another look for jobs is worth it.
 
-        Jobs whose keys are full are marked to wait. Raises MissingSlots.
+        Jobs that a limit holds back are marked to wait. Raises MissingSlots or MissingLines.
         """
-        self._lock_slots(
-            {job.concurrency_key for job in found if job.concurrency_key is not None}
-        )
+        limits = {
+            job.id: own
+            for job in found
+            if job.limits is not None and (own := read_limits(read_json(job.limits)))
+        }
+        keys = {job.concurrency_key for job in found if job.concurrency_key is not None}
+        keys |= {one.key for own in limits.values() for one in own if one.per is None}
+        self._lock_slots(keys)
+        passed_before = len(self._passed)
+        others = [job for job in found if job.id not in limits]
+        admitted, again = self._admit_by_key(others, most)
+        if limits:
+            limited = [job for job in found if job.id in limits]
+            lines = Lines(self._rows, self._slots_in_use)
+            admitted += self._admit_limited(
+                lines, limited, limits, most - len(admitted)
+            )
+            # A start has the same time in the job's row as in the window that counts it.
+            admitted = [job._replace(claimed_at=lines.now) for job in admitted]
+            again |= self.moved_lines
+        self._store_holders()
+        return admitted, self._marking and (again or len(self._passed) > passed_before)
+
+    def _admit_limited(
+        self,
+        lines: Lines,
+        found: list[db.ClaimedRow],
+        limits: dict[int, list[Limit]],
+        most: int,
+    ) -> list[db.ClaimedRow]:
+        """Return the limited jobs for which each limit has room; put the others into lines."""
+        with_slots = {
+            pk: own
+            for pk, own in limits.items()
+            if all(one.key in self._locked for one in own if one.per is None)
+        }
+        lines.lock_for(with_slots)
+        admitted: list[db.ClaimedRow] = []
+        for job in found:
+            own, has_room = limits[job.id], len(admitted) < most
+            if job.id not in with_slots or not lines.has_all(own):
+                self._passed.add(job.id)
+                continue
+            keys = [one for one in own if one.per is None]
+            for key in keys if self._marking and has_room else ():
+                self._wake_earlier(job, key)
+            obstacle = lines.obstacle(job, own, in_order=self._marking)
+            if obstacle is not None and self._marking:
+                lines.wait(job, own, obstacle)
+                self.moved_lines = True
+            elif obstacle is None and has_room:
+                lines.start(job, own)
+                for key in keys:
+                    self._locked[key.key].give_to(job)
+                admitted.append(job)
+        self.moved_lines |= lines.store()
+        self._awaited |= lines.awaited_keys
+        return admitted
+
+    def _slots_in_use(self, key: str) -> int:
+        return len(self._locked[key].holders) + len(self._locked[key].woken)
+
+    def _admit_by_key(
+        self, found: list[db.ClaimedRow], most: int
+    ) -> tuple[list[db.ClaimedRow], bool]:
+        """Return the jobs with one key or none that start, and whether any waits or was woken."""
         admitted: list[db.ClaimedRow] = []
         waiting: list[db.ClaimedRow] = []
         woken = False
-        passed_before = len(self._passed)
         for job in found:
             has_room = len(admitted) < most
             if job.concurrency_key is None:
@@ -102,15 +170,15 @@ class Admission:
                 # Another claim has locked the key and decides. Jobs after this one go on.
                 self._passed.add(job.id)
                 continue
-            if self._marking and has_room and not slots.is_full_for(job):
-                woken |= self._wake_earlier(job, slots)
-            if slots.is_full_for(job):
+            # A row that was written by hand may have no limit, which counts as 1.
+            key = Limit(job.concurrency_key, job.concurrency_limit or 1)
+            if self._marking and has_room:
+                woken |= self._wake_earlier(job, key)
+            if slots.is_full_for(job, key.limit):
                 waiting.append(job)
                 slots.is_changed |= slots.was_woken and self._marking
             elif has_room:
-                slots.woken.discard(job.id)
-                slots.holders.append((job.id, job.claims))
-                slots.is_changed = True
+                slots.give_to(job)
                 admitted.append(job)
         if waiting and self._marking:
             self._full |= {
@@ -120,15 +188,14 @@ class Admission:
             }
             marked = db.with_ids(self._rows, [job.id for job in waiting], **PENDING)
             marked.update(blocked=AWAITS_SLOT)
-        self._store_holders()
-        has_passed = len(self._passed) > passed_before
-        return admitted, self._marking and bool(waiting or woken or has_passed)
+        return admitted, bool(waiting or woken)
 
     def wake_if_freed(self) -> None:
         """Wake waiting jobs whose slots became free during the claim. After its commit.
 
         A run that ended before the commit did not see that they wait.
         """
+        report_freed(self._rows, self._awaited)
         if self._full:
             full = Q(key__in=sorted(self._full))
             with as_far_as_possible():
@@ -139,11 +206,7 @@ class Admission:
         slots = slots_of(self._rows)
         held: dict[str, Any] = {}
         left = keys - self._locked.keys()
-        for attempt in range(_TIMES):
-            if not left:
-                break
-            if attempt:
-                time.sleep(random.uniform(_PAUSE / 2, _PAUSE))
+        for _ in attempts() if left else ():
             mine = slots.filter(key__in=sorted(left)).order_by("key")
             locked = {
                 key: (holders, woken_at is not None)
@@ -153,10 +216,11 @@ class Admission:
             }
             held |= locked
             left -= locked.keys()
-            if left:
-                known = slots.filter(key__in=sorted(left)).values_list("key", flat=True)
-                if absent := left - set(known):
-                    raise MissingSlots(absent)
+            if not left:
+                break
+            known = slots.filter(key__in=sorted(left)).values_list("key", flat=True)
+            if absent := left - set(known):
+                raise MissingSlots(absent)
         if not held:
             return
         stored = [holders for holders, _ in held.values()]
@@ -174,13 +238,13 @@ class Admission:
             still = [holder for holder in read_holders(holders) if holder in live]
             self._locked[key] = _KeySlots(still, key in waited, was_woken)
 
-    def _wake_earlier(self, job: db.ClaimedRow, slots: _KeySlots) -> bool:
+    def _wake_earlier(self, job: db.ClaimedRow, key: Limit) -> bool:
         """Wake waiting jobs that come before this one; return whether there were any."""
-        woken = False
-        while slots.waited_for and not slots.is_full_for(job):
+        slots, woken = self._locked[key.key], False
+        while slots.waited_for and not slots.is_full_for(job, key.limit):
             heads = self._rows.filter(
                 blocked=AWAITS_SLOT,
-                concurrency_key=job.concurrency_key,
+                concurrency_key=key.key,
                 queue=job.queue,
                 run_at__lte=db.DatabaseNow(),
             ).order_by(*ORDER)

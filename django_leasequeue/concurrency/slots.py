@@ -8,17 +8,19 @@ over. To wake it is to remove that mark: it may try again, and the claim decides
 
 import contextlib
 import random
+import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
 from django.db import Error
-from django.db.models import OuterRef, Q, QuerySet, Subquery, Value
+from django.db.models import Exists, OuterRef, Q, QuerySet, Subquery, Value
 from django.db.models.expressions import Combinable
 from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
+from django_leasequeue.concurrency import line_id
 from django_leasequeue.states import AWAITS_SLOT, Status
 
 # Seconds for which a write is repeated through passing trouble; wake_forgotten() comes soon.
@@ -29,6 +31,8 @@ _WOKEN_FOR = 10.0
 _UNUSED = 3600.0
 # Keys in one call of wake_forgotten(), and in one step of a prune.
 KEYS = 500
+# How often to try for a row that a claim has locked, and the pause in seconds.
+_TIMES, _PAUSE = 5, 0.003
 _LIMIT = Coalesce("concurrency_limit", Value(1))
 # The jobs of a key and queue in the order of their claims, and of the index.
 ORDER = ("-priority", "run_at", "id")
@@ -83,9 +87,27 @@ def _is_holder(pair: Any) -> bool:
 
 def slots_of(rows: QuerySet[Any]) -> QuerySet[Any]:
     """Return the rows of slots in the database of these jobs."""
+    return table_of(rows, "Slots")
+
+
+def lines_of(rows: QuerySet[Any]) -> QuerySet[Any]:
+    """Return the rows of waiting lines in the database of these jobs."""
+    return table_of(rows, "WaitingLine")
+
+
+def table_of(rows: QuerySet[Any], model: str) -> QuerySet[Any]:
+    """Return the rows of another model in the database of these jobs."""
     # By name, since the models import this file.
     meta = rows.model._meta
-    return QuerySet(meta.apps.get_model(meta.app_label, "Slots"), using=rows.db)
+    return QuerySet(meta.apps.get_model(meta.app_label, model), using=rows.db)
+
+
+def attempts() -> Iterator[None]:
+    """Yield a few times with short pauses, for a caller that tries to lock what claims lock."""
+    for attempt in range(_TIMES):
+        if attempt:
+            time.sleep(random.uniform(_PAUSE / 2, _PAUSE))
+        yield
 
 
 def first_waiting(
@@ -203,16 +225,24 @@ def _stamp(rows: QuerySet[Any], which: Q, keys: set[str]) -> set[str]:
 def _wake_by_key(rows: QuerySet[Any], counts: Mapping[str, int]) -> None:
     """Wake so many jobs of each key in each queue, since not every worker takes every queue."""
     found = slots_of(rows).filter(key__in=sorted(counts)).order_by()
+    lines = db.with_ids(
+        lines_of(rows), map(line_id, counts), wake_at__isnull=False, per=None
+    )
     found = found.annotate(
+        in_lines=Exists(lines),
         head=first_waiting(rows, "pk"),
         first_queue=first_waiting(rows, "queue"),
         last_queue=first_waiting(rows, "queue", last=True),
     )
     with db.force_index(rows, INDEX):
-        named = list(found.values_list("key", "head", "first_queue", "last_queue"))
+        named = list(
+            found.values_list("key", "head", "first_queue", "last_queue", "in_lines")
+        )
+    if any(in_lines for *_, in_lines in named):
+        make_lines_due(rows, counts)
     several: set[str] = set()
     single: dict[int, str] = {}
-    for key, head, first_queue, last_queue in named:
+    for key, head, first_queue, last_queue, _ in named:
         if head is not None and counts[key] == 1 and first_queue == last_queue:
             single[head] = key
         elif head is not None:
@@ -223,6 +253,19 @@ def _wake_by_key(rows: QuerySet[Any], counts: Mapping[str, int]) -> None:
         several |= {key for head, key in single.items() if head not in done}
     for key in sorted(several):
         _wake_in_each_queue(rows, key, counts[key])
+
+
+def make_lines_due(rows: QuerySet[Any], keys: Iterable[str]) -> None:
+    """Have the next claim advance the lines in which limited jobs wait for these keys.
+
+    A line that is locked is left to the claim that has it: see lines.report_freed().
+    """
+    lines = lines_of(rows)
+    awaited = db.with_ids(lines, map(line_id, keys), wake_at__isnull=False)
+    with db.write_transaction(rows):
+        free = db.lock_available(awaited.order_by("pk").values_list("pk", flat=True))
+        if db.with_ids(lines, free).update(wake_at=db.DatabaseNow()):
+            db.notify_workers(rows.db, rows.model._meta.db_table)
 
 
 def _wake_in_each_queue(rows: QuerySet[Any], key: str, count: int) -> None:

@@ -15,6 +15,7 @@ from django.core.signals import setting_changed
 from django.dispatch import receiver
 
 from django_leasequeue.backoff import Backoff
+from django_leasequeue.concurrency import Limit, queue_key
 from django_leasequeue.conf.settings import (
     PER_QUEUE,
     SETTINGS,
@@ -72,6 +73,11 @@ class Conf:
     def concurrency(self, queue: str) -> int | None:
         """Return how many jobs of the queue run at one time; None for any number."""
         return of_queue("CONCURRENCY", queue)
+
+    def rates(self, queue: str) -> list[Limit]:
+        """Return the rate limits that each job of the queue has."""
+        rates = of_queue("RATE", queue) or ()
+        return [Limit(queue_key(queue), limit, per) for limit, per in rates]
 
     def retention(self, queue: str) -> Rules:
         """Return how long finished jobs are kept, by status."""

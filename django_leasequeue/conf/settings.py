@@ -15,6 +15,7 @@ from django.db.models import Q
 from django_leasequeue import backoff, db
 from django_leasequeue.backoff import Exponential
 from django_leasequeue.clock import seconds
+from django_leasequeue.concurrency import MOST_LIMITS, SHORTEST_WINDOW
 from django_leasequeue.dedup import LARGEST
 from django_leasequeue.states import FINAL, Status
 
@@ -86,6 +87,32 @@ class WholeOrNone:
 
     def read(self, where: str, value: Any) -> int | None:
         return None if value is None else Whole(0, self.minimum).read(where, value)
+
+
+@dataclass(frozen=True, slots=True)
+class QueueRates:
+    """{"limit": 100, "per": 60}, a list of such, or None; once read, pairs of limit and seconds."""
+
+    default: None = None
+
+    def read(self, where: str, value: Any) -> tuple[tuple[int, float], ...] | None:
+        if value is None:
+            return None
+        rates = value if isinstance(value, list | tuple) else [value]
+        if len(rates) > MOST_LIMITS:
+            raise WrongSetting("E004", f"{where} takes at most {MOST_LIMITS} rates.")
+        found = []
+        for rate in rates:
+            if not isinstance(rate, Mapping) or rate.keys() != {"limit", "per"}:
+                message = (
+                    f"{where} must be a dict of 'limit' and 'per', or a list of such."
+                )
+                hint = 'For 100 starts a minute: {"limit": 100, "per": 60}.'
+                raise WrongSetting("E003", message, hint)
+            limit = Whole(0, minimum=1).read(f"{where}['limit']", rate["limit"])
+            per = Duration(0, SHORTEST_WINDOW).read(f"{where}['per']", rate["per"])
+            found.append((limit, per))
+        return tuple(found)
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +206,17 @@ class Retention:
             raise WrongSetting("E004", str(error)) from error
 
 
-Setting = Duration | Limit | Whole | WholeOrNone | Flag | Backoff | Names | Retention
+Setting = (
+    Duration
+    | Limit
+    | Whole
+    | WholeOrNone
+    | QueueRates
+    | Flag
+    | Backoff
+    | Names
+    | Retention
+)
 
 
 # The keys
@@ -214,6 +251,8 @@ SETTINGS: dict[str, Setting] = {
     ),
     # Jobs of one queue that run at a time, on all workers together.
     "CONCURRENCY": WholeOrNone(minimum=1),
+    # Jobs of one queue that start in any window, on all workers together.
+    "RATE": QueueRates(),
     # Each further process takes the memory of another interpreter.
     "PROCESSES": Whole(1, minimum=1, maximum=MOST["PROCESSES"]),
     # Python runs one thread at a time, so more threads help only tasks that wait. Each holds a
@@ -265,6 +304,7 @@ PER_QUEUE = frozenset(
         "BACKOFF",
         "RETENTION",
         "CONCURRENCY",
+        "RATE",
     }
 )
 

@@ -78,6 +78,8 @@ from django_leasequeue.db.schema import (
     Exactly,
     PartialIndex,
     PartialUnique,
+    add_partial_index,
+    drop_partial_index,
     exact_collation,
     storage_statements,
     usual_storage_statements,
@@ -93,6 +95,7 @@ from django_leasequeue.db.statements import (
     count_skipped,
     find_holder,
     lanes,
+    lanes_and_lines,
     settle,
     which_have_rows,
 )
@@ -101,6 +104,7 @@ from django_leasequeue.db.timestamps import (
     SortableTime,
     database_now,
     loaded_time,
+    read_time,
     readable_time,
     stored_time,
 )

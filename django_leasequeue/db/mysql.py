@@ -39,17 +39,24 @@ _EXPIRES_IN = """
 """
 # The columns of a ClaimedRow but for the last two, which the claim changes.
 _COLUMNS = f"""
-    priority, run_at, concurrency_limit, timeout, {_EXPIRES_IN},
+    priority, run_at, concurrency_limit, limits, timeout, {_EXPIRES_IN},
     id, queue, task, args, kwargs,
     meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
 """
+
+
+def _of_limited(sql: str) -> str:
+    """Return the same statement for limited jobs."""
+    return sql.replace("blocked = 0", "blocked = 4")
+
 
 # A grouping that follows the index from its first column jumps from lane to lane by itself: the
 # cost is that of the lanes, not of their rows. MariaDB takes columns that equal a constant out of
 # the grouping, which then follows no index: so the status is a range. A claim finds out at no cost
 # whether jobs have keys.
 _LANES = """
-SELECT queue, priority, TIMESTAMPDIFF(MICROSECOND, UTC_TIMESTAMP(6), run_at) / 1e6, suspect, 1
+SELECT queue, priority, TIMESTAMPDIFF(MICROSECOND, UTC_TIMESTAMP(6), run_at) / 1e6 AS due_in,
+    suspect, 1 AS any_keyed
 FROM (
     SELECT suspect, queue, priority, MIN(run_at) AS run_at
     FROM leasequeue_job FORCE INDEX (leasequeue_claim)
@@ -58,10 +65,22 @@ FROM (
 ) heads
 WHERE queue NOT IN (SELECT name FROM leasequeue_queue WHERE paused_at IS NOT NULL)
 """
-LANES = _LANES.format(of_queues="")
+_LIMITS = """
+UNION ALL
+SELECT NULL,
+    (SELECT blocked FROM leasequeue_job FORCE INDEX (leasequeue_claim)
+     WHERE blocked = 4 AND status = 'pending' LIMIT 1),
+    TIMESTAMPDIFF(MICROSECOND, UTC_TIMESTAMP(6),
+        (SELECT MIN(wake_at) FROM leasequeue_waitingline)) / 1e6,
+    0, 0
+"""
 # Both kinds are named, else each lane would be looked at.
-LANES_OF_QUEUES = _LANES.format(
-    of_queues="AND suspect IN (0, 1) AND queue IN %(queues)s"
+_OF_QUEUES = "AND suspect IN (0, 1) AND queue IN %(queues)s"
+LANES = _LANES.format(of_queues="") + _LIMITS
+LANES_OF_QUEUES = _LANES.format(of_queues=_OF_QUEUES) + _LIMITS
+ALL_LANES, ALL_LANES_OF_QUEUES = (
+    f"SELECT a.*, 0 FROM ({sql}) a UNION ALL SELECT b.*, 1 FROM ({_of_limited(sql)}) b"
+    for sql in (_LANES.format(of_queues=""), _LANES.format(of_queues=_OF_QUEUES))
 )
 
 LOCK_DUE = f"""
@@ -72,10 +91,11 @@ WHERE status = 'pending' AND blocked = 0 AND suspect = %(suspect)s AND queue = %
     AND {_NOT_EXPIRED}
 ORDER BY run_at, id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
 """
+LOCK_DUE_LIMITED = _of_limited(LOCK_DUE)
 
 LOCK_ONE = f"""
 SELECT {_COLUMNS}, claims + 1, UTC_TIMESTAMP(6) FROM leasequeue_job FORCE INDEX (PRIMARY)
-WHERE id = %(id)s AND status = 'pending' AND blocked IN (0, 1)
+WHERE id = %(id)s AND status = 'pending' AND blocked IN (0, 1, 4, 5)
     AND {_NOT_EXPIRED}
     AND (%(even_if_not_due)s OR run_at <= UTC_TIMESTAMP(6))
 FOR UPDATE SKIP LOCKED
@@ -83,7 +103,7 @@ FOR UPDATE SKIP LOCKED
 
 START_LOCKED = """
 UPDATE leasequeue_job FORCE INDEX (PRIMARY) SET
-    blocked = 0,
+    blocked = CASE WHEN limits IS NULL THEN 0 ELSE 4 END,
     status = 'running',
     processing_token = %(token)s,
     processing_until = UTC_TIMESTAMP(6) + INTERVAL %(lease)s SECOND,

@@ -30,10 +30,16 @@ _EXPIRES_IN = """
 """
 # The columns of a ClaimedRow but for the last two, which the claim changes.
 _COLUMNS = f"""
-    priority, DATE_PART('epoch', run_at), concurrency_limit, timeout, {_EXPIRES_IN},
+    priority, DATE_PART('epoch', run_at), concurrency_limit, limits, timeout, {_EXPIRES_IN},
     id, queue, task, args, kwargs,
     meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
 """
+
+
+def _of_limited(sql: str) -> str:
+    """Return the same statement for limited jobs, which have their own index."""
+    return sql.replace("AND blocked = 0", "AND blocked = 4 AND limits IS NOT NULL")
+
 
 # Each step asks the index for the head of the next lane: the cost is that of the lanes, not
 # of their rows ("loose index scan"). The full order makes the claim index the only cheap way:
@@ -71,13 +77,25 @@ WITH RECURSIVE lanes(suspect, queue, priority, run_at) AS ({heads})
 SELECT queue::text, priority::int4,
     EXTRACT(EPOCH FROM run_at - STATEMENT_TIMESTAMP())::float8, suspect::int4,
     ((SELECT concurrency_key FROM leasequeue_job
-      WHERE status = 'pending' AND blocked = 0 AND concurrency_key IS NOT NULL
+      WHERE blocked = 0 AND status = 'pending' AND concurrency_key IS NOT NULL
       ORDER BY blocked, concurrency_key, id LIMIT 1) IS NOT NULL)::int4
 FROM lanes
 WHERE queue NOT IN (SELECT name FROM leasequeue_queue WHERE paused_at IS NOT NULL)
 """
-LANES = _LANES.format(heads=_ALL_HEADS)
-LANES_OF_QUEUES = _LANES.format(heads=_HEADS_OF_QUEUES)
+_LIMITS = """
+UNION ALL
+SELECT NULL,
+    (SELECT blocked FROM leasequeue_job WHERE status = 'pending' AND limits IS NOT NULL
+     ORDER BY blocked, suspect, queue, priority, run_at, id LIMIT 1),
+    DATE_PART('epoch', (SELECT MIN(wake_at) FROM leasequeue_waitingline) - STATEMENT_TIMESTAMP()),
+    0, 0
+"""
+LANES = _LANES.format(heads=_ALL_HEADS) + _LIMITS
+LANES_OF_QUEUES = _LANES.format(heads=_HEADS_OF_QUEUES) + _LIMITS
+ALL_LANES, ALL_LANES_OF_QUEUES = (
+    f"SELECT a.*, 0 FROM ({sql}) a UNION ALL SELECT b.*, 1 FROM ({_of_limited(sql)}) b"
+    for sql in (_LANES.format(heads=_ALL_HEADS), _LANES.format(heads=_HEADS_OF_QUEUES))
+)
 
 # Once a session prepares it, a parameter for columns of two types needs one of its own.
 _START = """
@@ -112,17 +130,19 @@ WHERE status = 'pending' AND blocked = 0 AND suspect = %(suspect)s AND queue = %
     AND {_NOT_EXPIRED}
 ORDER BY run_at, id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
 """
+LOCK_DUE_LIMITED = _of_limited(LOCK_DUE)
 
 LOCK_ONE = f"""
 SELECT {_COLUMNS}, claims + 1, STATEMENT_TIMESTAMP() FROM leasequeue_job
-WHERE id = %(id)s AND status = 'pending' AND blocked IN (0, 1)
+WHERE id = %(id)s AND status = 'pending' AND blocked IN (0, 1, 4, 5)
     AND {_NOT_EXPIRED}
     AND (%(even_if_not_due)s OR run_at <= STATEMENT_TIMESTAMP())
 FOR UPDATE SKIP LOCKED
 """
 
 START_LOCKED = f"""
-UPDATE leasequeue_job SET blocked = 0, {_START.format(now="%(now)s::timestamptz")}
+UPDATE leasequeue_job SET blocked = CASE WHEN limits IS NULL THEN 0 ELSE 4 END,
+    {_START.format(now="%(now)s::timestamptz")}
 WHERE status = 'pending' AND id = ANY(%(ids)s::bigint[])
 """
 

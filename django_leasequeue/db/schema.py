@@ -73,6 +73,28 @@ class PartialIndex(models.Index):
         return self.deconstruct() == other.deconstruct()
 
 
+def add_partial_index(schema_editor: Any, model: Any, index: models.Index) -> None:
+    """Make an index where the database has partial ones; on PostgreSQL while writes go on."""
+    # A build that was interrupted leaves an invalid index behind.
+    drop_partial_index(schema_editor, index)
+    if _is_concurrent(schema_editor.connection):
+        schema_editor.add_index(model, index, concurrently=True)
+    elif schema_editor.connection.features.supports_partial_indexes:
+        schema_editor.add_index(model, index)
+
+
+def drop_partial_index(schema_editor: Any, index: models.Index) -> None:
+    """Undo add_partial_index()."""
+    if schema_editor.connection.features.supports_partial_indexes:
+        how = "CONCURRENTLY " if _is_concurrent(schema_editor.connection) else ""
+        name = schema_editor.quote_name(index.name)
+        schema_editor.execute(f"DROP INDEX {how}IF EXISTS {name}")
+
+
+def _is_concurrent(connection: Any) -> bool:
+    return connection.vendor == "postgresql" and not connection.in_atomic_block
+
+
 class PartialUnique(models.UniqueConstraint):
     """Unique over the rows that meet `where`, a dict of column values or `column__isnull`.
 

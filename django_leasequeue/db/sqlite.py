@@ -11,7 +11,7 @@ _EXPIRES_IN = """
 """
 # The columns of a ClaimedRow but for the last two, which the claim changes.
 _COLUMNS = f"""
-    priority, run_at, concurrency_limit, timeout, {_EXPIRES_IN},
+    priority, run_at, concurrency_limit, limits, timeout, {_EXPIRES_IN},
     id, queue, task, args, kwargs,
     meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
 """
@@ -34,6 +34,13 @@ COUNT_SKIPPED = f"""
 UPDATE leasequeue_job SET suppressed = suppressed + 1, last_suppressed_at = {_NOW}
 WHERE id = %(id)s
 """
+
+
+def _of_limited(sql: str) -> str:
+    """Return the same statement for limited jobs, which have their own index."""
+    sql = sql.replace("leasequeue_claim", "leasequeue_limited")
+    return sql.replace("AND blocked = 0", "AND blocked = 4 AND limits IS NOT NULL")
+
 
 # There is no LATERAL, and an index is sought by one bound at a time: the next larger queue, then
 # the next smaller priority. The cost is that of the lanes, not of their rows.
@@ -72,13 +79,25 @@ lanes(suspect, queue, priority) AS (
 SELECT queue, priority,
     (COALESCE(JULIANDAY(run_at), 5373484.5) - JULIANDAY('now')) * 86400.0, suspect,
     (SELECT concurrency_key FROM leasequeue_job INDEXED BY leasequeue_keyed
-     WHERE status = 'pending' AND blocked = 0 AND concurrency_key IS NOT NULL
+     WHERE blocked = 0 AND status = 'pending' AND concurrency_key IS NOT NULL
      ORDER BY blocked, concurrency_key, id LIMIT 1) IS NOT NULL
 FROM heads WHERE run_at IS NOT NULL
     AND queue NOT IN (SELECT name FROM leasequeue_queue WHERE paused_at IS NOT NULL)
 """
-LANES = _LANES.format(queues=_ALL_QUEUES)
-LANES_OF_QUEUES = _LANES.format(queues=_SOME_QUEUES)
+_LIMITS = """
+UNION ALL
+SELECT NULL,
+    (SELECT MIN(blocked) FROM leasequeue_job INDEXED BY leasequeue_limited
+     WHERE status = 'pending' AND limits IS NOT NULL),
+    (JULIANDAY((SELECT MIN(wake_at) FROM leasequeue_waitingline)) - JULIANDAY('now')) * 86400.0,
+    0, 0
+"""
+LANES = _LANES.format(queues=_ALL_QUEUES) + _LIMITS
+LANES_OF_QUEUES = _LANES.format(queues=_SOME_QUEUES) + _LIMITS
+ALL_LANES, ALL_LANES_OF_QUEUES = (
+    f"SELECT a.*, 0 FROM ({sql}) a UNION ALL SELECT b.*, 1 FROM ({_of_limited(sql)}) b"
+    for sql in (_LANES.format(queues=_ALL_QUEUES), _LANES.format(queues=_SOME_QUEUES))
+)
 
 _START = """
     status = 'running',
@@ -112,16 +131,18 @@ WHERE status = 'pending' AND blocked = 0 AND suspect = %(suspect)s AND queue = %
     AND {_NOT_EXPIRED}
 ORDER BY run_at, id LIMIT %(limit)s
 """
+LOCK_DUE_LIMITED = _of_limited(LOCK_DUE)
 
 LOCK_ONE = f"""
 SELECT {_COLUMNS}, claims + 1, {_NOW} FROM leasequeue_job NOT INDEXED
-WHERE id = %(id)s AND status = 'pending' AND blocked IN (0, 1)
+WHERE id = %(id)s AND status = 'pending' AND blocked IN (0, 1, 4, 5)
     AND {_NOT_EXPIRED}
     AND (%(even_if_not_due)s OR run_at <= {_NOW})
 """
 
 START_LOCKED = f"""
-UPDATE leasequeue_job NOT INDEXED SET blocked = 0, {_START.format(now="%(now)s")}
+UPDATE leasequeue_job NOT INDEXED SET blocked = CASE WHEN limits IS NULL THEN 0 ELSE 4 END,
+    {_START.format(now="%(now)s")}
 WHERE status = 'pending' AND id IN (SELECT value FROM JSON_EACH(%(ids)s))
 """
 

@@ -4,9 +4,12 @@ They are written as SQL, by the same names in `postgresql`, `mysql` and `sqlite`
 
 - FIND_HOLDER, and on InnoDB LOCK_HOLDER: the job that has a dedup id;
 - COUNT_SKIPPED: count a dispatch that this job has answered, unless its row is locked;
-- LANES, LANES_OF_QUEUES: the lanes that have pending jobs;
+- LANES, LANES_OF_QUEUES: the lanes that have pending jobs. One more row, without a queue, has
+  the smallest `blocked` of pending limited jobs, and the seconds until a waiting line is due;
+- ALL_LANES, ALL_LANES_OF_QUEUES: these lanes and those of limited jobs, at one instant;
 - CLAIM: start the first due jobs of a lane that have no concurrency key;
 - LOCK_DUE, LOCK_ONE, START_LOCKED: the same in two steps, for a caller that chooses among jobs;
+  LOCK_DUE_LIMITED: LOCK_DUE for a lane of limited jobs (`blocked` is 4: states.LIMITED);
 - CLAIMED: what a claim has started;
 - SETTLE: write the successes of runs whose leases last, and for which no other run was asked;
   LOCK_HELD: the locking read before it, where an update does not return its rows.
@@ -33,6 +36,7 @@ from django_leasequeue.db.locks import write_transaction
 from django_leasequeue.db.prepared import fetch, preparing_cursor
 from django_leasequeue.db.timestamps import read_time, stored_time
 from django_leasequeue.db.transactions import is_read_committed
+from django_leasequeue.states import LIMITED
 
 # The table of models.Queue, which this floor can't import.
 QUEUES = "leasequeue_queue"
@@ -55,7 +59,8 @@ class Lane(NamedTuple):
 
     `due_in`: seconds until the first is due. `any_keyed`: whether any job that may be claimed has a
     concurrency key, in whatever lane. On MySQL and MariaDB always True: there a claim finds out at
-    no cost.
+    no cost. Also True if a process of release 0.1.0 has put a limited job among the others.
+    `limited`: whether its jobs have rates or several keys; these have their own lanes, too.
     """
 
     queue: str
@@ -63,6 +68,7 @@ class Lane(NamedTuple):
     due_in: float
     solo: bool
     any_keyed: bool
+    limited: bool
 
 
 class ClaimedRow(NamedTuple):
@@ -72,6 +78,7 @@ class ClaimedRow(NamedTuple):
     # In the form that is quickest to read, which sorts as times do: see SortableTime.
     run_at: Any
     concurrency_limit: int | None
+    limits: str | None
     timeout: float | None
     # Seconds; None if the job does not expire, or has started before.
     expires_in: float | None
@@ -217,16 +224,35 @@ def lanes(rows: QuerySet[Any], queues: Sequence[str] | None = None) -> list[Lane
 
     `queues`: of these alone, and those of others cost nothing; None: of every queue.
     """
+    return lanes_and_lines(rows, queues)[0]
+
+
+def lanes_and_lines(
+    rows: QuerySet[Any], queues: Sequence[str] | None
+) -> tuple[list[Lane], float | None]:
+    """Return lanes(), and the seconds until a waiting line is to advance; None if all are empty."""
     connection = transaction.get_connection(rows.db)
     name, values = "LANES", None
     if queues:
         name, values = "LANES_OF_QUEUES", {"queues": _listed(queues, connection)}
-    return [
-        Lane(queue, priority, float(due), bool(solo), bool(any_keyed))
-        for queue, priority, due, solo, any_keyed in fetch(
-            connection, _text(name, rows), values
+    heads = fetch(connection, _text(name, rows), values)
+    [(blocked, line_due_in)] = [row[1:3] for row in heads if row[0] is None]
+    # Jobs that wait in lines have a larger value, so they cost no second statement.
+    if blocked is not None and blocked <= LIMITED:
+        heads = fetch(connection, _text(f"ALL_{name}", rows), values)
+    found = [
+        Lane(
+            queue,
+            priority,
+            float(due),
+            bool(solo),
+            bool(keyed) or blocked == 0,
+            any(limited),
         )
+        for queue, priority, due, solo, keyed, *limited in heads
+        if queue is not None
     ]
+    return found, None if line_due_in is None else float(line_due_in)
 
 
 def claim(
@@ -256,6 +282,7 @@ def claim_chosen(
     admit: Admit,
     *,
     unwritable: Iterable[int] = (),
+    at_once: int | None = None,
 ) -> list[ClaimedRow]:
     """Lock due jobs, start up to `limit` of those that `admit` admits, and return these.
 
@@ -265,7 +292,7 @@ def claim_chosen(
 
     `steps`: as for claim(). One with an `id` is for that job instead of a lane; its
     `even_if_not_due` says whether to start the job before its time. `unwritable`: ids of jobs to
-    pass over.
+    pass over. `at_once`: how many jobs the worker starts at once; limited jobs are among these.
     """
     connection = transaction.get_connection(rows.db)
     passed = _ids(unwritable, connection)
@@ -273,18 +300,25 @@ def claim_chosen(
     with write_transaction(rows):
         for values in steps:
             name = "LOCK_ONE" if "id" in values else "LOCK_DUE"
-            width = limit - len(started)
+            most = limit
+            if values.get("limited"):
+                name = "LOCK_ONE" if "id" in values else "LOCK_DUE_LIMITED"
+                most = limit if at_once is None else min(limit, at_once)
+            width = most - len(started)
             for _ in range(_READS):
-                if len(started) == limit:
+                if len(started) >= most:
                     break
                 parameters = {**values, "limit": width, "unwritable": passed}
                 found = _claimed(rows, name, parameters)
-                admitted, again = admit(found, limit - len(started))
+                admitted, again = admit(found, most - len(started))
                 _start(rows, admitted, values)
                 started += admitted
                 if not again:
                     break
                 width = min(max(4 * width, 50), _MOST_ROWS)
+            if len(started) >= most:
+                # Later jobs that were claimed ahead would keep limited ones from every free place.
+                break
     return started
 
 

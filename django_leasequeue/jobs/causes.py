@@ -61,6 +61,8 @@ class Kind(StrEnum):
     QUEUE_NOT_TAKEN = "queue_not_taken"
     TASK_MISSING = "task_missing"
     BLOCKED = "blocked"
+    RATE_LIMITED = "rate_limited"
+    IN_LINE = "in_line"
     AWAITS_GROUP = "awaits_group"
     AWAITS_JOBS = "awaits_jobs"
     RUNS_ALONE = "runs_alone"

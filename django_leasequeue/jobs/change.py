@@ -17,7 +17,13 @@ from django.db.models import F, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.clock import Duration
-from django_leasequeue.concurrency import of_queue, slots
+from django_leasequeue.concurrency import (
+    Limit,
+    limit_columns,
+    limits_of,
+    queue_key,
+    slots,
+)
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import Dedup, check_queue, check_whole
 from django_leasequeue.exceptions import LeaseQueueError
@@ -46,6 +52,7 @@ _READ = (
     *("pk", "task", "queue", "priority", "run_at", "max_attempts"),
     *("dedup_id", "concurrency_key", "concurrency_limit", "blocked", "claims"),
     *("released_dedup_id", "dedup_hold", "dedup_ttl", "dedup_until"),
+    "limits",
 )
 
 
@@ -129,12 +136,14 @@ class Wanted:
             due = job.now + self._delay
             # A job that is due keeps its place.
             new["run_at"] = due if self._delay else min(due, job.run_at)
-        if "queue" in new and _is_of_queue(job):
-            limit = conf.concurrency(new["queue"])
-            key = None if limit is None else of_queue(new["queue"], limit).key
-            new |= {"concurrency_key": key, "concurrency_limit": limit}
+        limits = limits_of(job)
         if self.has_arguments:
             new |= self._arguments_for(job)
+            limits = self._limits_for(job)
+        if "queue" in new:
+            limits = _in_queue(limits, job.queue, new["queue"])
+        if limits != limits_of(job):
+            new |= limit_columns(limits)
         # By their texts: True equals 1, but is another argument.
         return {
             name: value
@@ -143,9 +152,9 @@ class Wanted:
         }
 
     def _arguments_for(self, job: Any) -> dict[str, Any]:
-        """Return the new arguments, and the dedup id and concurrency key that go with them.
+        """Return the new arguments, and the dedup id that goes with them.
 
-        These are the task's own, made anew; what the dispatch gave stays.
+        That is the task's own, made anew; one that the dispatch gave stays.
         """
         made = self._dispatch_of(job.task)
         new = {name: made.values[name] for name in _DATA}
@@ -157,11 +166,21 @@ class Wanted:
         old_id, new_id = (one.dedup and one.dedup.id for one in (before, made))
         if old_id == (job.dedup_id or job.released_dedup_id) and new_id != old_id:
             new |= _dedup_columns(made.dedup, job.now)
-        has_limits = registry.resolve(job.task).limits is not None
-        if has_limits and before.values["concurrency_key"] == job.concurrency_key:
-            for name in ("concurrency_key", "concurrency_limit"):
-                new[name] = made.values[name]
         return new
+
+    def _limits_for(self, job: Any) -> list[Limit]:
+        """Return the job's limits, with those of its task made anew for the new arguments."""
+        task, made = registry.resolve(job.task), self._dispatch_of(job.task).values
+        try:
+            before = task.limits_for(job.args, job.kwargs)
+        except (TypeError, ValueError):  # the task's code has changed since then
+            return limits_of(job)
+        after = task.limits_for(made["args"], made["kwargs"])
+        # Two keys may have been the same for the old arguments.
+        anew = defaultdict(list)
+        for old, new in zip(before, after, strict=True):
+            anew[old.line].append(new)
+        return [new for old in limits_of(job) for new in anew.get(old.line, [old])]
 
     def _dispatch_of(self, task: str) -> PreparedJob:
         if task not in self._dispatches:
@@ -194,9 +213,15 @@ def refusal(rows: QuerySet[Any], ids: Iterable[int], **wanted: Any) -> str | Non
     return None
 
 
-def _is_of_queue(job: Any) -> bool:
-    """Whether the job has no concurrency key but perhaps its queue's."""
-    return job.concurrency_key in (None, of_queue(job.queue, 1).key)
+def _in_queue(limits: list[Limit], old: str, new: str) -> list[Limit]:
+    """Return a job's limits with those of the new queue instead of the old one's."""
+    own = [one for one in limits if one.key != queue_key(old)]
+    limit = conf.concurrency(new)
+    # The queue's slots are for jobs without a key of their own, and those that asked for both.
+    keys = [one.key for one in limits if one.per is None]
+    if limit is not None and (not keys or queue_key(old) in keys):
+        own.append(Limit(queue_key(new), limit))
+    return [*own, *conf.rates(new)]
 
 
 def change(rows: QuerySet[Any], ids: list[int], wanted: Wanted) -> ChangeResult:
@@ -302,8 +327,8 @@ def _write(rows: QuerySet[Any], found: list[tuple[Any, dict[str, Any]]]) -> None
     groups = defaultdict(list)
     for job, new in found:
         # New arguments are the same for all that get any.
-        own = [(name, name in _DATA or value) for name, value in new.items()]
-        groups[(*own, job.pk in with_steps)].append((job, new))
+        own = [(name, name in _DATA or repr(value)) for name, value in new.items()]
+        groups[(*own, job.pk in with_steps, job.limits is None)].append((job, new))
     for group in groups.values():
         job, new = group[0]
         columns = dict(new)
@@ -311,7 +336,9 @@ def _write(rows: QuerySet[Any], found: list[tuple[Any, dict[str, Any]]]) -> None
             # The steps were recorded with the old arguments.
             columns |= changes.reset_columns()
         if _gives_up_slot(job, new):
-            columns["blocked"] = changes.without_slot_wait()
+            columns["blocked"] = changes.without_limit_wait(
+                new.get("limits", job.limits)
+            )
         was = {one.pk: {"was": _before(one, its)} for one, its in group}
         columns |= changes.events_by_user(changes.CHANGED, job.now, was)
         db.with_ids(rows, was, status=Status.PENDING).update(**columns)
@@ -330,7 +357,9 @@ def _write(rows: QuerySet[Any], found: list[tuple[Any, dict[str, Any]]]) -> None
 
 def _gives_up_slot(job: Any, new: dict[str, Any]) -> bool:
     """Whether it need not wait for a slot any more: it has another key, or is due later."""
-    has_other = bool({"concurrency_key", "concurrency_limit"} & new.keys())
+    if job.limits is not None and {"queue", "priority", "run_at"} & new.keys():
+        return True  # it needs another place in its line
+    has_other = bool({"concurrency_key", "concurrency_limit", "limits"} & new.keys())
     return has_other or new.get("run_at", job.now) > job.now
 
 

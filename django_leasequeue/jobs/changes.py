@@ -33,7 +33,15 @@ from django_leasequeue.outcomes import (
     Snoozed,
     Succeeded,
 )
-from django_leasequeue.states import AWAITS_SLOT, Status
+from django_leasequeue.states import (
+    AWAITS_GROUP,
+    AWAITS_SLOT,
+    AWAITS_TURN,
+    GROUP_WAITS,
+    LIMITED,
+    LIMITED_AWAITS_GROUP,
+    Status,
+)
 from django_leasequeue.tasks import job_spec
 
 WORKERS_LOST = "django_leasequeue.exceptions.WorkersLost"
@@ -190,6 +198,7 @@ def rows_to_release(rows: QuerySet[Any]) -> QuerySet[Any]:
         "suspect",
         "worker",
         "concurrency_key",
+        "limits",
         "last_attempted_at",
         "now",
         named=True,
@@ -287,16 +296,31 @@ def cancelled() -> dict[str, Any]:
         "next_args": None,
         "next_kwargs": None,
         "rerun": False,
-        "blocked": 0,
+        "blocked": unblocked(),
         "finished_at": db.DatabaseNow(),
         "status": Status.CANCELLED,
     }
 
 
-def without_slot_wait() -> Case:
-    """Return the column `blocked` without the wait for a slot, and with any other wait."""
+def unblocked() -> Case:
+    """Return the column `blocked` of a job that waits for nothing."""
     return Case(
-        When(blocked=AWAITS_SLOT, then=Value(0)),
+        When(limits__isnull=True, then=Value(0)),
+        default=Value(LIMITED),
+        output_field=SmallIntegerField(),
+    )
+
+
+def without_limit_wait(limits: Any) -> Case:
+    """Return the column `blocked` without the wait for a limit, and with any other wait.
+
+    `limits`: that column, as the same update leaves it.
+    """
+    free = 0 if limits is None else LIMITED
+    for_group = AWAITS_GROUP if limits is None else LIMITED_AWAITS_GROUP
+    return Case(
+        When(blocked__in=[0, AWAITS_SLOT, LIMITED, AWAITS_TURN], then=Value(free)),
+        When(blocked__in=GROUP_WAITS, then=Value(for_group)),
         default=F("blocked"),
         output_field=SmallIntegerField(),
     )

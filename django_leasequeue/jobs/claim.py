@@ -27,6 +27,8 @@ A claim skips a job that is due if
   (_around_refusals);
 - its key has no free slot, or only one for an earlier job, or another claim has the key locked
   (concurrency/admission.py);
+- it is limited, and one of its limits has no room for it (concurrency/lines.py); or it is, or comes
+  after, a limited job that the worker could not start at once (claim_chosen);
 - it has a key and came after the look for lanes, which found none: the next claim sees it;
 - the answer to the last claim was lost: then this one returns only what that one took.
 
@@ -46,14 +48,15 @@ from django.db import Error, transaction
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import clock, db
-from django_leasequeue.concurrency import slots
+from django_leasequeue.concurrency import concurrency_keys, lines, slots
 from django_leasequeue.concurrency.admission import Admission, MissingSlots
 from django_leasequeue.conf import conf
+from django_leasequeue.fields import read_json
 from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.changes import release_columns, rows_to_release
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.queues import QueueSelection
-from django_leasequeue.states import Status
+from django_leasequeue.states import LIMITED, Status
 
 # Seconds for which a claim is repeated through passing trouble; the worker's loop asks again
 # anyway.
@@ -72,7 +75,7 @@ class Claim(NamedTuple):
     `jobs`: in the order in which they are to be run. `due_in`: seconds until the next
     job is due that the same claim would take; 0 or less if more are due now, None if there is
     none. `solo_due`: whether solo jobs were due; `keyed`: whether jobs with a concurrency key
-    were.
+    were. `moved_lines`: whether waiting lines have changed, so that another claim may find more.
     """
 
     jobs: list[ClaimedJob]
@@ -81,6 +84,7 @@ class Claim(NamedTuple):
     keyed: bool = False
     # Whether expired jobs may be left to cancel: the next claim should look again.
     more_expired: bool = False
+    moved_lines: bool = False
 
 
 def claim(
@@ -92,6 +96,7 @@ def claim(
     expired: bool,
     since: float | None,
     solo: bool,
+    at_once: int | None = None,
 ) -> Claim:
     """Take up to `limit` jobs for `worker` under `token`, and return them.
 
@@ -102,6 +107,9 @@ def claim(
     the time by `clock.now()` at which it was first sent: then the jobs that it took are
     returned, as far as their leases last, and no others are taken. Raises the database's
     error if passing trouble does not pass within 5 s.
+
+    `at_once`: how many of the jobs the worker starts at once; None if all. Limited jobs are not
+    claimed beyond that.
     """
     if since is not None:
         found = db.retry_transient(rows.db, RERUN_FOR, db.claimed_rows, rows, token)
@@ -110,7 +118,7 @@ def claim(
 
     def take() -> Claim:
         more = expired and _end_overdue(rows, selection)
-        done = _claim(rows, selection, limit, token, worker, expired, solo)
+        done = _claim(rows, selection, limit, token, worker, expired, solo, at_once)
         return done._replace(due_in=0.0, more_expired=True) if more else done
 
     return db.retry_transient(rows.db, RERUN_FOR, take)
@@ -124,38 +132,51 @@ def _claim(
     worker: str,
     expired: bool,
     solo: bool,
+    at_once: int | None,
 ) -> Claim:
     sent_at = clock.now()
     wanted = None if selection.takes_all else selection.named
+    seen, line_due_in = db.lanes_and_lines(rows, wanted)
+    moved = line_due_in is not None and line_due_in <= 0 and lines.advance_due(rows)
+    if moved:
+        seen, line_due_in = db.lanes_and_lines(rows, wanted)
     lanes = sorted(
         (selection.rank(lane.queue), -lane.priority, lane.due_in, lane)
-        for lane in db.lanes(rows, wanted)
+        for lane in seen
         if selection.rank(lane.queue) is not None
     )
     waits = [wait for _, _, wait, lane in lanes if lane.solo == solo]
+    if line_due_in is not None and not solo:
+        waits.append(line_due_in)
     due = [lane for _, _, wait, lane in lanes if wait <= 0 and lane.solo == solo]
     solo_due = any(wait <= 0 and lane.solo for _, _, wait, lane in lanes)
     # If nothing is due, no lock is taken and no transaction opened.
     if not due:
-        return Claim([], min(waits, default=None), solo_due)
+        return Claim([], min(waits, default=None), solo_due, moved_lines=moved)
     steps = [
         {
             "queue": lane.queue,
             "priority": lane.priority,
             "suspect": int(lane.solo),
+            "limited": lane.limited,
             **_written(token, worker, lane.queue),
         }
         for lane in due
     ]
     unwritable = db.unwritable_jobs(rows.db)
     try:
-        if due[0].any_keyed or unwritable:
-            found, keyed = _take_chosen(rows, limit, steps, unwritable)
+        if due[0].any_keyed or unwritable or any(lane.limited for lane in due):
+            found, admission = _take_chosen(
+                rows, limit, steps, unwritable, at_once=at_once
+            )
+            keyed, moved = admission.saw_keys, moved or admission.moved_lines
         else:
             found, keyed = db.claim(rows, limit, steps), False
     except Error as error:
         if not db.is_refusal(error, transaction.get_connection(rows.db)):
             raise
+        if at_once is not None and any(lane.limited for lane in due):
+            limit = min(limit, at_once)
         found, keyed = _around_refusals(rows, limit, steps, unwritable), False
     if expired and not found and not keyed:
         # An expired job without a planned check, as from a fixture, would stay due for ever.
@@ -168,7 +189,7 @@ def _claim(
         waits = [wait for wait in waits if wait > 0]
         waits += [0.0 for step in steps if _due(rows, step, unwritable).exists()]
     claimed = _jobs(found, selection, token, worker, sent_at)
-    return Claim(claimed, min(waits, default=None), solo_due, keyed)
+    return Claim(claimed, min(waits, default=None), solo_due, keyed, moved_lines=moved)
 
 
 def _written(token: UUID, worker: str, queue: str) -> dict[str, Any]:
@@ -204,9 +225,12 @@ def _due(
 ) -> QuerySet[Any]:
     """Return the ids of a lane's due jobs, in order."""
     lane = {name: step[name] for name in ("suspect", "queue", "priority")}
-    due = rows.filter(
-        status=Status.PENDING, blocked=0, run_at__lte=db.DatabaseNow(), **lane
+    lane |= (
+        {"blocked": LIMITED, "limits__isnull": False}
+        if step["limited"]
+        else {"blocked": 0}
     )
+    due = rows.filter(status=Status.PENDING, run_at__lte=db.DatabaseNow(), **lane)
     due = db.but_for(due, unwritable) if unwritable else due
     return due.order_by("run_at", "id").values_list("pk", flat=True)
 
@@ -218,7 +242,7 @@ def claim_job(
 
     A caller that names a job wants that one: it is taken from a paused queue too, and before
     jobs of its concurrency key that have waited longer. Returns None if it is not pending, has
-    expired, waits for something other than a slot, has no free slot, or has its row locked by
+    expired, waits for something other than a limit, exceeds a limit, or has its row locked by
     another transaction. Raises the database's error if passing trouble does not pass within 5 s.
     """
     return db.retry_transient(rows.db, RERUN_FOR, _claim_job, rows, pk, token, worker)
@@ -243,21 +267,23 @@ def _take_chosen(
     steps: list[dict[str, Any]],
     unwritable: Iterable[int] = (),
     marking: bool = True,
-) -> tuple[list[db.ClaimedRow], bool]:
-    """Take jobs without a concurrency key, and those whose keys have a free slot.
-
-    Return them, and whether any job had a key.
-    """
+    at_once: int | None = None,
+) -> tuple[list[db.ClaimedRow], Admission]:
+    """Take jobs that no limit holds back; return them, and the admission that has decided."""
     while True:
         admission = Admission(rows, marking)
         admit = admission.admit
         try:
-            found = db.claim_chosen(rows, limit, steps, admit, unwritable=unwritable)
+            found = db.claim_chosen(
+                rows, limit, steps, admit, unwritable=unwritable, at_once=at_once
+            )
         except MissingSlots as error:
             slots.make_rows(rows, error.keys)
+        except lines.MissingLines as error:
+            lines.make_lines(rows, error.limits)
         else:
             admission.wake_if_freed()
-            return found, admission.saw_keys
+            return found, admission
 
 
 def _jobs(
@@ -280,8 +306,11 @@ def _jobs(
         job.timeout = row.timeout
         if row.expires_in is not None:
             job.start_by = sent_at + row.expires_in
-        claimed.append((rank, row.place, job))
-    claimed.sort(key=itemgetter(0, 1))
+        if row.limits is not None:
+            job.limits = read_json(row.limits)
+        # Limited jobs first: they were claimed for places that are free now.
+        claimed.append((row.limits is None, rank, row.place, job))
+    claimed.sort(key=itemgetter(0, 1, 2))
     return [job for *_, job in claimed]
 
 
@@ -312,7 +341,7 @@ def _recover(rows: QuerySet[Any], lost: QuerySet[Any]) -> Counter[str]:
     """Release these jobs in the transaction at hand; return how many slots became free by key."""
     freed: Counter[str] = Counter()
     for row in db.lock_available(rows_to_release(lost), through="leasequeue_lease"):
-        freed.update({row.concurrency_key} - {None})
+        freed.update(concurrency_keys(row))
         how = "its lease ended without a renewal"
         changes = release_columns(row, how, solo=bool(row.suspect))
         same = db.with_ids(rows, [row.pk], processing_token=row.processing_token)

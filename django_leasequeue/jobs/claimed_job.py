@@ -62,6 +62,8 @@ class ClaimedJob:
     has_steps: bool = False
     # The run's latest progress, a JSON text, until it is stored.
     unstored_progress: str | None = None
+    # The column `limits`: None unless it has a rate or several concurrency keys.
+    limits: Any = None
 
     @property
     def errors(self) -> list[dict[str, Any]]:

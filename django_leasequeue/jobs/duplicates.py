@@ -90,9 +90,9 @@ def action_for(wanted: PreparedJob, holder: Any) -> DuplicateAction:
             columns |= changes.reset_columns()
         if asked.postpone:
             columns["run_at"] = wanted.run_at or db.DatabaseNow(wanted.delay)
-            if holder.concurrency_key is not None:
-                # It need not wait for a slot before it is due.
-                columns["blocked"] = changes.without_slot_wait()
+            if holder.concurrency_key is not None or holder.limits is not None:
+                # It need not wait for a limit before it is due.
+                columns["blocked"] = changes.without_limit_wait(wanted.values["limits"])
     if holder.status == Status.RUNNING and asked.rerun:
         outcome = DispatchOutcome.RERUN
         columns["rerun"] = True
@@ -105,13 +105,13 @@ def action_for(wanted: PreparedJob, holder: Any) -> DuplicateAction:
 
 
 def _key_columns(wanted: PreparedJob, holder: Any) -> dict[str, Any]:
-    """Return the columns of the concurrency key that the new arguments make, if it differs."""
-    names = ("concurrency_key", "concurrency_limit")
+    """Return the columns of the limits that the new arguments make, if they differ."""
+    names = ("concurrency_key", "concurrency_limit", "limits")
     columns = {name: wanted.values[name] for name in names}
     if all(getattr(holder, name) == value for name, value in columns.items()):
         return {}
-    # It need not wait for a slot of the old key any more.
-    return {**columns, "blocked": changes.without_slot_wait()}
+    # It need not wait for the old limits any more.
+    return {**columns, "blocked": changes.without_limit_wait(columns["limits"])}
 
 
 def can_wait_for_commit(answer: DuplicateAction, holder: Any) -> bool:

@@ -21,9 +21,10 @@ from django.db.models import Count, Max, Min, QuerySet
 from django_leasequeue import db
 from django_leasequeue.dedup import check_text
 from django_leasequeue.jobs import dependencies, followers
+from django_leasequeue.jobs.changes import unblocked
 from django_leasequeue.jobs.dependencies import FOLLOWERS, UNFINISHED, waits
 from django_leasequeue.jobs.followers import Backlog
-from django_leasequeue.states import AWAITS_GROUP, FINAL, Status
+from django_leasequeue.states import FINAL, GROUP_WAITS, LIMITED_AWAITS_GROUP, Status
 from django_leasequeue.tasks.job_spec import LONGEST_GROUP
 
 # Groups in one look; the next look goes on from there.
@@ -158,8 +159,25 @@ def _unblock(rows: QuerySet[Any], found: QuerySet[Any]) -> tuple[list[int], int]
     locked = db.lock_available(found.order_by("pk").values_list("pk", flat=True))
     if not locked:
         return locked, 0
-    waiting = {"blocked": AWAITS_GROUP, "status": Status.PENDING}
-    return locked, db.with_ids(rows, locked, **waiting).update(blocked=0)
+    waiting = {"blocked__in": GROUP_WAITS, "status": Status.PENDING}
+    return locked, db.with_ids(rows, locked, **waiting).update(blocked=unblocked())
+
+
+def start_left_behind(rows: QuerySet[Any]) -> None:
+    """Let limited jobs start whose group a process of release 0.1.0 has found done.
+
+    Such a process removes the row of GroupWait, but leaves the job's `blocked` as it is.
+    """
+    left = rows.filter(
+        status=Status.PENDING,
+        limits__isnull=False,
+        blocked=LIMITED_AWAITS_GROUP,
+        group_wait__isnull=True,
+    ).order_by()
+    while ids := list(left.values_list("pk", flat=True)[:ROWS]):
+        parts = db.apart_if_refused(db.with_ids(rows, ids), partial(_unblock, rows))
+        if not any(number for _, number in parts):
+            return
 
 
 def _gone(rows: QuerySet[Any], ids: set[int]) -> set[int]:

@@ -17,7 +17,14 @@ from django_leasequeue import db
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.changes import SUPERSEDED, cancelled, event_by_user
-from django_leasequeue.states import AWAITS_GROUP, AWAITS_JOBS, AWAITS_SLOT, Status
+from django_leasequeue.states import (
+    AWAITS_GROUP,
+    AWAITS_JOBS,
+    BLOCKED_VALUES,
+    LIMITED,
+    LIMITED_AWAITS_GROUP,
+    Status,
+)
 from django_leasequeue.tasks.job_spec import PreparedJob
 
 # Rows and bytes of arguments for one INSERT. 4 MiB is a quarter of the smallest default
@@ -172,10 +179,12 @@ def _columns(wanted: PreparedJob, suppressed: int = 0) -> dict[str, Any]:
         if dedup.ttl is not None:
             columns["dedup_ttl"] = dedup.window
             columns["dedup_until"] = _now(dedup.window)
+    if values["limits"]:
+        columns["blocked"] = LIMITED
     if wanted.made_by is not None:
         columns |= wanted.made_by
     if wanted.after_group is not None:
-        columns["blocked"] = AWAITS_GROUP
+        columns["blocked"] = LIMITED_AWAITS_GROUP if values["limits"] else AWAITS_GROUP
     if wanted.follows is not None:
         columns["blocked"] = AWAITS_JOBS
     if wanted.dispatched_by is not None:
@@ -265,7 +274,7 @@ def _cancel(rows: QuerySet[Any], newest: dict[str, int]) -> None:
     for key, pk in newest.items():
         waiting = rows.filter(
             status=Status.PENDING,
-            blocked__in=[0, AWAITS_SLOT, AWAITS_GROUP, AWAITS_JOBS],
+            blocked__in=BLOCKED_VALUES,
             concurrency_key=key,
             id__lt=pk,
         )

@@ -14,7 +14,7 @@ from uuid import UUID
 from django.db.models import QuerySet
 
 from django_leasequeue import clock, db
-from django_leasequeue.concurrency import slots
+from django_leasequeue.concurrency import concurrency_keys, slots
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.actions import in_batches
 from django_leasequeue.jobs.changes import (
@@ -178,8 +178,8 @@ def _release(
         partial(_give_back, rows, token, death, solo, why),
     )
     released = [row for part in parts for row in part]
-    keys = [row.concurrency_key for row in released]
-    slots.wake_waiting(rows, Counter(key for key in keys if key is not None))
+    keys = Counter(key for row in released for key in concurrency_keys(row))
+    slots.wake_waiting(rows, keys)
     return {row.pk for row in released}
 
 
@@ -290,7 +290,7 @@ def _force_some(
             db.with_ids(rows, some, status=Status.RUNNING).update(**changes)
             ended = changes["status"] == Status.CANCELLED
             (cancelled if ended else released).update(some)
-    keys = Counter(row.concurrency_key for row in meant if row.concurrency_key)
+    keys = Counter(key for row in meant for key in concurrency_keys(row))
     slots.freed_on_commit(rows, keys)
     claimed_since = {row.pk for row in locked} - released - cancelled
     others = set(ids) - released - cancelled - claimed_since

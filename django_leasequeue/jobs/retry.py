@@ -130,6 +130,8 @@ def _again(now: datetime) -> dict[str, Any]:
     return {
         **new_round(),
         **changes.event_by_user(changes.RETRIED, now),
+        # A cancel by release 0.1.0 has left 0 in a limited job, too.
+        "blocked": changes.unblocked(),
         "finished_at": None,
         "status": Status.PENDING,
     }

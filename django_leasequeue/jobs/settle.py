@@ -19,7 +19,7 @@ from django.db import IntegrityError
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.concurrency import slots
+from django_leasequeue.concurrency import concurrency_keys, slots
 from django_leasequeue.conf.settings import Rule, no_window_lasts
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs.changes import (
@@ -90,7 +90,7 @@ def settle(
     freed: Counter[str] = Counter()
     for (job, _), result in zip(finished, results, strict=True):
         if job.concurrency_key is not None and result.verdict is not Verdict.BUSY:
-            freed[job.concurrency_key] += 1
+            freed.update(concurrency_keys(job))
     if with_writes:
         slots.freed_on_commit(rows, freed)
     else:

@@ -13,7 +13,7 @@ from django.utils.translation import ngettext
 
 from django_leasequeue import db
 from django_leasequeue.clock import local_time, span
-from django_leasequeue.concurrency import slots
+from django_leasequeue.concurrency import lines, read_limits, slots
 from django_leasequeue.jobs import followers
 from django_leasequeue.jobs.causes import (
     Cause,
@@ -25,7 +25,15 @@ from django_leasequeue.jobs.causes import (
     last_error,
     look,
 )
-from django_leasequeue.states import AWAITS_GROUP, AWAITS_JOBS, FINAL, Status
+from django_leasequeue.states import (
+    AWAITS_JOBS,
+    AWAITS_SLOT,
+    AWAITS_TURN,
+    FINAL,
+    GROUP_WAITS,
+    LIMITED,
+    Status,
+)
 
 # Jobs ahead of a job that are counted; where there are more, the answer says only that.
 MOST = 1000
@@ -39,7 +47,8 @@ def why(rows: QuerySet[Any], pk: Any) -> list[Cause]:
     """Return why the job of this id is not running, or what it does instead.
 
     At least one cause; what holds it back now comes first. At most seven statements, however
-    large the tables are: each uses an index, and none waits for a lock.
+    large the tables are: each uses an index, and none waits for a lock. A limited job takes one
+    more for its rates, and two for each concurrency key.
     """
     seen = look(rows, pk)
     if seen is None:
@@ -75,6 +84,7 @@ def causes_of_pending(seen: JobView) -> list[Cause]:
     found = [] if is_due else [_later(row)]
     found += [*_paused(seen), *_awaits_slot(seen), *_awaits_group(seen)]
     found += _awaits_jobs(seen)
+    found += _awaits_limits(seen) if is_due else []
     found += [*causes_of_no_worker(seen), *_solo(row)]
     if not is_due or any(cause.kind is not Kind.RUNS_ALONE for cause in found):
         return found
@@ -149,12 +159,19 @@ def _paused(seen: JobView) -> list[Cause]:
 
 def _awaits_slot(seen: JobView) -> list[Cause]:
     """Return that it waits for a slot of its concurrency key, and which jobs have them, if so."""
-    if seen.row["blocked"] in (0, AWAITS_GROUP, AWAITS_JOBS):
+    if seen.row["blocked"] != AWAITS_SLOT:
         return []
     key, limit = seen.row["concurrency_key"], seen.row["concurrency_limit"] or 1
-    jobs = slots.holders(seen.rows, key)
+    return [_no_slot(key, limit, slots.holders(seen.rows, key))]
+
+
+def _no_slot(key: str, limit: int, jobs: list[int]) -> Cause:
     data = {"key": key, "limit": limit, "jobs": jobs}
-    words = {"key": key, "count": limit, "jobs": ", ".join(map(str, jobs[:MOST_NAMED]))}
+    words: dict[str, Any] = {
+        "key": key,
+        "count": limit,
+        "jobs": ", ".join(map(str, jobs[:MOST_NAMED])),
+    }
     if not jobs:
         sentence = _(
             "It has waited for a slot of its concurrency key “%(key)s”, and one is free: it "
@@ -170,12 +187,39 @@ def _awaits_slot(seen: JobView) -> list[Cause]:
         )
         if len(jobs) > MOST_NAMED:
             words["jobs"] += " …"
-    return [Cause(Kind.BLOCKED, sentence % words, data)]
+    return Cause(Kind.BLOCKED, sentence % words, data)
+
+
+def _awaits_limits(seen: JobView) -> list[Cause]:
+    """Return each limit of a limited job that allows no start now, or that others come first."""
+    if seen.row["blocked"] not in (LIMITED, AWAITS_TURN):
+        return []
+    limits, found = read_limits(seen.row["limits"]), []
+    for rate, opens in lines.used_up_rates(seen.rows, limits).items():
+        sentence = ngettext(
+            "It waits for its rate limit “%(key)s”: at most %(limit)d job starts in %(per)s s. "
+            "The next start is allowed at %(at)s.",
+            "It waits for its rate limit “%(key)s”: at most %(limit)d jobs start in %(per)s s. "
+            "The next start is allowed at %(at)s.",
+            rate.limit,
+        )
+        data = {**rate._asdict(), "at": opens}
+        words = data | {"per": f"{rate.per:.12g}", "at": local_time(opens)}
+        found.append(Cause(Kind.RATE_LIMITED, sentence % words, data))
+    for key, limit, per in limits:
+        if per is None and len(jobs := slots.holders(seen.rows, key)) >= limit:
+            found.append(_no_slot(key, limit, jobs))
+    if not found and seen.row["blocked"] == AWAITS_TURN:
+        sentence = _(
+            "Its limits allow a start now. It waits for a worker, or for jobs before it in line."
+        )
+        found.append(Cause(Kind.IN_LINE, sentence))
+    return found
 
 
 def _awaits_group(seen: JobView) -> list[Cause]:
     """Return that it waits for a group, and how many of its jobs are left, if so."""
-    if seen.row["blocked"] != AWAITS_GROUP:
+    if seen.row["blocked"] not in GROUP_WAITS:
         return []
     mine = seen.rows.filter(pk=seen.row["id"]).order_by()
     group = mine.values_list("group_wait__group", flat=True).first()
@@ -273,12 +317,20 @@ def count_ahead(seen: JobView) -> int:
     """Return how many due jobs of its queue are claimed before it, at most MOST + 1.
 
     Three statements: the queue's lanes (see db.lanes), the due jobs of those with a higher
-    priority, and the earlier jobs of the job's own lane.
+    priority, and the earlier jobs of the job's own lane. Three more if limited jobs are due.
     """
+    lanes = db.lanes(seen.rows, [seen.row["queue"]])
+    count = _count_ahead(seen, lanes, Q(blocked=0))
+    if any(lane.limited for lane in lanes):
+        count += _count_ahead(seen, lanes, Q(blocked=LIMITED, limits__isnull=False))
+    return min(count, MOST + 1)
+
+
+def _count_ahead(seen: JobView, lanes: list[db.Lane], kind: Q) -> int:
     row = seen.row
     above = [
         lane.priority
-        for lane in db.lanes(seen.rows, [row["queue"]])
+        for lane in lanes
         if lane.solo == bool(row["suspect"])
         and lane.due_in <= 0
         and lane.priority > row["priority"]
@@ -286,19 +338,19 @@ def count_ahead(seen: JobView) -> int:
     count = 0
     if above:
         count = _count_waiting(
-            seen, Q(priority__in=above, run_at__lte=db.DatabaseNow())
+            seen, kind & Q(priority__in=above, run_at__lte=db.DatabaseNow())
         )
     if count > MOST:
         return count
     earlier = Q(run_at__lt=row["run_at"]) | Q(run_at=row["run_at"], pk__lt=row["id"])
     mine = Q(priority=row["priority"], run_at__lte=row["run_at"])
-    return min(count + _count_waiting(seen, mine & earlier), MOST + 1)
+    return count + _count_waiting(seen, kind & mine & earlier)
 
 
 def _count_waiting(seen: JobView, condition: Q) -> int:
     row, rows = seen.row, seen.rows
     waiting = rows.filter(
-        status=Status.PENDING, blocked=0, suspect=row["suspect"], queue=row["queue"]
+        status=Status.PENDING, suspect=row["suspect"], queue=row["queue"]
     )
     with db.force_index(rows, "leasequeue_claim"):
         found = waiting.filter(condition).order_by().values_list("pk", flat=True)

@@ -1,6 +1,7 @@
-"""The tables, one file for each group: jobs, queues, schedules, workers."""
+"""The tables, one file for each group: jobs, waiting lines, queues, schedules, workers."""
 
 from django_leasequeue.models.job import Dependency, GroupWait, Job, Slots, Step
+from django_leasequeue.models.line import WaitingJob, WaitingLine
 from django_leasequeue.models.queue import Queue
 from django_leasequeue.models.schedule import Schedule
 from django_leasequeue.models.worker import Duty, Tally, Worker
@@ -15,5 +16,7 @@ __all__ = [
     "Slots",
     "Step",
     "Tally",
+    "WaitingJob",
+    "WaitingLine",
     "Worker",
 ]

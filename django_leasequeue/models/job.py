@@ -28,7 +28,7 @@ from django_leasequeue.jobs.causes import Cause
 from django_leasequeue.jobs.changes import LONGEST_STEP
 from django_leasequeue.jobs.wait import result_of, timeout_error, wait_for
 from django_leasequeue.managers import JobManager, alters_data
-from django_leasequeue.states import AWAITS_GROUP, AWAITS_SLOT, FINAL, Status
+from django_leasequeue.states import AWAITS_SLOT, FINAL, GROUP_WAITS, Status
 from django_leasequeue.tasks.job_spec import LONGEST_GROUP, LONGEST_ORIGIN
 from django_leasequeue.tasks.options import LONGEST_NAME
 
@@ -90,6 +90,7 @@ class Job(models.Model):
     # status. Blocked jobs are not in the claim index. This is no boolean, since SQLite uses a
     # partial index only if the query words its condition alike, and Django's wording for a
     # boolean changed between 6.0 and 6.1.
+    # Limited jobs have values of their own: see states.LIMITED.
     blocked = models.SmallIntegerField(_("blocked"), default=0)
     # The schedule that made it, and the tick it was made for.
     schedule = ExactCharField(_("schedule"), max_length=255, null=True)
@@ -141,6 +142,8 @@ class Job(models.Model):
     )
     # What happened to it by hand or by accident, see jobs/changes.py; null as long as nothing did.
     events = models.TextField(_("events"), null=True)
+    # All limits of a job that has a rate or several concurrency keys: see concurrency.Limit.
+    limits = JSONTextField(_("limits"), null=True)
 
     # Seconds that a run may take, if the dispatch said so; 0 for no limit. Null: as the task or the
     # settings say.
@@ -238,6 +241,12 @@ class Job(models.Model):
                 fields=["blocked", "concurrency_key", "id"],
                 leading=False,
             ),
+            # The claim index of limited jobs. MySQL's claim index has them too, so it gets none.
+            PartialIndex(
+                name="leasequeue_limited",
+                where={"status": Status.PENDING.value, "limits__isnull": False},
+                fields=["blocked", "suspect", "queue", "priority", "run_at", "id"],
+            ),
             # Finished jobs that share a rule of retention, oldest first: see jobs/remove.py.
             # Where the database can leave other jobs out, settle writes an entry once; where it
             # can't (MySQL), a settle takes up to a tenth longer for it. The status is in it so
@@ -260,7 +269,7 @@ class Job(models.Model):
     @property
     def after_group(self) -> str | None:
         """The group that has to be done before this job starts; None if none has."""
-        if self.blocked != AWAITS_GROUP:
+        if self.blocked not in GROUP_WAITS:
             return None
         rows = self._rows().filter(pk=self.pk)
         return rows.values_list("group_wait__group", flat=True).first()

@@ -20,7 +20,14 @@ from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.models.job import GroupWait
 from django_leasequeue.models.worker import LIVE_FOR
 from django_leasequeue.monitoring.trends import AsDict, Failures, look_at_failures
-from django_leasequeue.states import AWAITS_GROUP, AWAITS_JOBS, AWAITS_SLOT, Status
+from django_leasequeue.states import (
+    AWAITS_JOBS,
+    AWAITS_SLOT,
+    AWAITS_TURN,
+    GROUP_WAITS,
+    LIMITED,
+    Status,
+)
 
 # Queues with waiting jobs that are counted.
 MOST_QUEUES = 100
@@ -43,7 +50,8 @@ class QueueFigures(AsDict):
     - `ready`: due, and held up by nothing but workers that are busy or absent; None if the queue is
       paused.
     - `waiting`: all that are pending but for those that are `blocked`.
-    - `blocked`: those that wait for a slot of their concurrency key, a group or other jobs.
+    - `blocked`: those that wait for a slot of their concurrency key, a group or other jobs; and all
+      pending jobs that have a rate or several keys.
     - `oldest_ready`: seconds for which the oldest ready job has been due; None if none is.
     - `workers`: live ones that take the queue.
     - `paused_at`, `paused_by`, `reason`: of its pause; None and "" if it is not paused.
@@ -135,7 +143,7 @@ class Figures(AsDict):
 
 
 def figures(using: str, window: float = 3600.0, only: Collection[str] = ()) -> Figures:
-    """Read the figures of a database: some eleven statements, whatever its tables hold.
+    """Read the figures of a database: some twelve statements, whatever its tables hold.
 
     `only`: of these queues alone; () is all.
     """
@@ -180,10 +188,11 @@ def queues(using: str, takes: Any, only: Collection[str] = ()) -> Looked:
     """Look at the queues that have pending or running jobs, or are paused, by name.
 
     `takes(name)`: how many live workers take a queue. `only`: these alone; () is the first
-    MOST_QUEUES. Seven statements.
+    MOST_QUEUES. Eight statements.
     """
     rows = Job.objects.using(using).order_by()
     lanes = db.lanes(rows, sorted(set(only)) or None)
+    lanes = [lane for lane in lanes if not lane.limited]
     paused = {row.name: row for row in Queue.objects.using(using).paused().order_by()}
     running, blocked = _running(rows), _blocked(rows)
     names = {lane.queue for lane in lanes}.union(paused, running, blocked)
@@ -245,9 +254,15 @@ def _blocked(rows: QuerySet[Any]) -> Counter[str]:
     for_slots = for_slots.order_by(*order)
     with db.force_index(rows, "leasequeue_awaits_slot"):
         found = Counter(for_slots.values_list("queue", flat=True)[: MOST_COUNTED + 1])
+    # Also those whose turn has come: by their `run_at` they would look late.
+    limited = rows.filter(
+        status=Status.PENDING, limits__isnull=False, blocked__in=[LIMITED, AWAITS_TURN]
+    ).order_by("blocked")
+    with db.force_index(rows, "leasequeue_claim"):
+        found.update(limited.values_list("queue", flat=True)[: MOST_COUNTED + 1])
     # No join: SQLite would go through the jobs and look for the wait of each.
     waiting = rows.filter(
-        pk=OuterRef("job_id"), blocked__in=[AWAITS_GROUP, AWAITS_JOBS]
+        pk=OuterRef("job_id"), blocked__in=[*GROUP_WAITS, AWAITS_JOBS]
     )
     waits: QuerySet[GroupWait] = QuerySet(GroupWait, using=rows.db)
     for_groups = waits.annotate(queue=Subquery(waiting.values("queue")))

@@ -226,7 +226,8 @@ def task(
     `atomic`: the task's writes and its success commit together. `takes_context`: the first
     parameter is the run's context. `dedup`: an id or Dedup, or a callable of the arguments
     that returns one. `concurrency`: a key such as "tenant:{tenant_id}", of which one job
-    runs at a time, or a Concurrency for more. `timeout`: seconds or a timedelta that a run
+    runs at a time, a Concurrency for more, or a list of these. `rate`: a Rate, or a list: how many
+    jobs start in a window. `timeout`: seconds or a timedelta that a run
     may take, by default the setting TIMEOUT, None for no limit; then JobTimeout is raised in the
     task, and if the task goes on, its process is killed. `on_timeout`: "retry" makes that a failed
     attempt, "fail" the job's end. `expires`: seconds or a timedelta from its dispatch after which

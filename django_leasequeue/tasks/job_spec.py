@@ -23,9 +23,14 @@ from django_leasequeue.clock import (
     seconds,
 )
 from django_leasequeue.concurrency import (
+    Concurrencies,
     Concurrency,
-    as_concurrency,
-    filled_in,
+    Limit,
+    Rate,
+    Rates,
+    as_concurrencies,
+    as_rates,
+    limit_columns,
     of_queue,
 )
 from django_leasequeue.conf import conf
@@ -62,6 +67,7 @@ Followed: TypeAlias = "int | Job | Dispatch | TaskResult[..., Any] | JobSpec | G
 After: TypeAlias = "Followed | Sequence[Followed] | QuerySet[Job] | None"
 LONGEST_GROUP = 255
 AT_ONCE = timedelta(0)
+_NO_LIMITS = limit_columns([])
 # The integers that a JSON column stores unchanged on every database: MySQL makes floats of
 # others, or refuses them.
 _STORED_IN_JSON = range(-(2**63), 2**64)
@@ -92,11 +98,12 @@ class JobSpec(NamedTuple):
     meta: Mapping[str, Any] | None = None
     dedup: str | Dedup | None = None
     after_group: str | None = None
-    concurrency: str | Concurrency | None = None
+    concurrency: Concurrencies | None = None
     timeout: Timeout = INHERIT
     expires: Expires = INHERIT
     after: After = None
     even_if_failed: bool | None = None
+    rate: Rates | None = None
 
 
 # What a dispatch takes beside the task and its arguments.
@@ -203,7 +210,7 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         dedup = as_dedup(spec.dedup)
     elif task.dedup is not None:
         dedup = task.dedup_for(args, kwargs)
-    concurrency = _concurrency(spec, task, queue, args, kwargs)
+    limits, supersedes = _limits(spec, task, queue, args, kwargs)
     values = {
         "task": task.name,
         "queue": queue,
@@ -214,8 +221,7 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         "priority": priority,
         "max_attempts": _max_attempts(spec, task, queue),
         "group": group,
-        "concurrency_key": concurrency and concurrency.key,
-        "concurrency_limit": concurrency and concurrency.limit,
+        **limits,
     }
     delay, run_at = when_due(spec.delay, spec.run_at)
     size = len(texts["args"]) + len(texts["kwargs"]) + len(texts["meta"])
@@ -231,7 +237,7 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         dedup,
         size,
         after_group=_after_group(spec),
-        supersedes=concurrency is not None and concurrency.supersedes,
+        supersedes=supersedes,
         dispatched_by=current_origin(),
         timeout=timeout,
         expires=None if expires is None else when_expired(expires, run_at or delay),
@@ -309,20 +315,35 @@ def _check_even_if_failed(spec: JobSpec) -> None:
         )
 
 
-def _concurrency(
+def _limits(
     spec: JobSpec,
     task: TaskOptions,
     queue: str,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
-) -> Concurrency | None:
-    """Return the concurrency of the dispatch, else of the task, else of the queue."""
+) -> tuple[dict[str, Any], bool]:
+    """Return the columns of the job's limits, and whether it supersedes older jobs.
+
+    Concurrency keys are those of the dispatch, else of the task, else of the queue. Rates are those
+    of the dispatch, else of the task, and always those of the queue.
+    """
+    keys: Sequence[Concurrency] = ()
     if spec.concurrency is not None:
-        return as_concurrency(spec.concurrency)
-    if task.limits is not None:
-        return filled_in(task.limits, task.name, task.signature, args, kwargs)
-    limit = conf.concurrency(queue)
-    return None if limit is None else of_queue(queue, limit)
+        keys = as_concurrencies(spec.concurrency)
+    elif task.concurrency is not None:
+        keys = task.keys_for(args, kwargs)
+    if not keys and (limit := conf.concurrency(queue)) is not None:
+        keys = [of_queue(queue, limit)]
+    rates: Sequence[Rate] = ()
+    if spec.rate is not None:
+        rates = as_rates(spec.rate)
+    elif task.rate is not None:
+        rates = task.rates_for(args, kwargs)
+    queue_rates = conf.rates(queue)
+    if not (keys or rates or queue_rates):
+        return _NO_LIMITS, False
+    limits = [*map(Limit.of, keys), *map(Limit.of, rates), *queue_rates]
+    return limit_columns(limits), bool(keys) and keys[0].supersedes
 
 
 def when_due(
@@ -474,6 +495,8 @@ class RunKeywords(TypedDict, total=False):
     expires: Duration | None
     atomic: bool
     dedup: str | Dedup | Callable[..., str | Dedup | None] | None
+    concurrency: Concurrencies | None
+    rate: Rates | None
     schedule: Recurrence | Sequence[Recurrence] | None
     retention: Any
     aliases: str | Sequence[str]
@@ -491,7 +514,6 @@ class TaskKeywords(RunKeywords, total=False):
     name: str | None
     queue: str
     priority: int
-    concurrency: str | Concurrency | None
 
 
 class DjangoKeywords(RunKeywords, total=False):
@@ -521,9 +543,10 @@ class DispatchKeywords(TypedDict, total=False):
     after: After
     even_if_failed: bool | None
     after_group: str | None
-    concurrency: str | Concurrency | None
+    concurrency: Concurrencies | None
     timeout: Timeout
     expires: Expires
+    rate: Rates | None
 
 
 class UsingKeywords(DispatchKeywords, total=False):

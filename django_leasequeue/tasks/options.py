@@ -17,9 +17,15 @@ from django_leasequeue import imports
 from django_leasequeue.backoff import problem_with
 from django_leasequeue.clock import INHERIT, Expires, Timeout, check_limit
 from django_leasequeue.concurrency import (
+    Concurrencies,
     Concurrency,
-    as_concurrency,
+    Limit,
+    Rate,
+    Rates,
+    as_concurrencies,
+    as_rates,
     check_format,
+    filled_in,
 )
 from django_leasequeue.conf import conf
 from django_leasequeue.conf.settings import read as read_retention
@@ -98,7 +104,9 @@ class TaskOptions:
     takes_context: bool = False
     dedup: str | Dedup | Callable[..., str | Dedup | None] | None = None
     # The key is a format over the arguments. As text alone it has the limit 1.
-    concurrency: str | Concurrency | None = None
+    concurrency: Concurrencies | None = None
+    # One Rate or several, whose keys are formats, too.
+    rate: Rates | None = None
     # One Recurrence or several; kept as a tuple, each with a name.
     schedule: Any = ()
     # As the setting RETENTION; for statuses that it does not name, the queue's rules hold.
@@ -169,17 +177,21 @@ class TaskOptions:
             _ = self.signature  # which raises if there is no parameter
 
     def _check_keys(self) -> None:
-        """Check the dedup id and the concurrency key."""
+        """Check the dedup id and the limits."""
         if not callable(self.dedup):
             as_dedup(self.dedup)
-        if not isinstance(self.concurrency, str | Concurrency | None):
+        if not isinstance(self.concurrency, str | Concurrency | list | tuple | None):
             raise TypeError(
                 f"The concurrency key of {self.name!r} must be a str, or with another limit "
                 f"than 1 Concurrency('key', limit=3), not {self.concurrency!r}."
             )
-        self._set("concurrency", as_concurrency(self.concurrency))
-        if self.limits is not None:
-            check_format(self.name, self.limits.key, self.signature)
+        keys = self.concurrency_keys
+        self._set("concurrency", keys[0] if len(keys) == 1 else keys or None)
+        self._set("rate", self.rates or None)
+        for key in keys:
+            check_format(self.name, key, self.signature)
+        for rate in self.rates:
+            check_format(self.name, rate, self.signature)
 
     def _check_endings(self) -> None:
         """Check what is done about the outcome of a run."""
@@ -269,10 +281,36 @@ class TaskOptions:
         wanted = self.dedup(*args, **kwargs) if callable(self.dedup) else self.dedup
         return as_dedup(wanted)
 
-    @property
-    def limits(self) -> Concurrency | None:
-        """The task's own concurrency, with its key as a format over the arguments."""
-        return cast(Concurrency | None, self.concurrency)
+    @cached_property
+    def concurrency_keys(self) -> tuple[Concurrency, ...]:
+        """The task's own concurrency keys, as formats over the arguments."""
+        return as_concurrencies(self.concurrency)
+
+    @cached_property
+    def rates(self) -> tuple[Rate, ...]:
+        """The task's own rates, with their keys as formats over the arguments."""
+        return as_rates(self.rate)
+
+    def keys_for(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> list[Concurrency]:
+        """Return the task's own concurrency keys for these arguments."""
+        return [
+            filled_in(one, self.name, self.signature, args, kwargs)
+            for one in self.concurrency_keys
+        ]
+
+    def rates_for(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Rate]:
+        """Return the task's own rates for these arguments."""
+        return [
+            filled_in(one, self.name, self.signature, args, kwargs)
+            for one in self.rates
+        ]
+
+    def limits_for(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Limit]:
+        """Return all of the task's own limits for these arguments."""
+        keys, rates = self.keys_for(args, kwargs), self.rates_for(args, kwargs)
+        return [*map(Limit.of, keys), *map(Limit.of, rates)]
 
 
 class HasOptions(Protocol):

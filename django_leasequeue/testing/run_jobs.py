@@ -143,6 +143,7 @@ class InlineWorker:
         while True:
             tick_in = None if self.ticks is None else apart(self.ticks.fire)
             due_in = [] if tick_in is None else [tick_in]
+            moved = False
             for solo in (False, True):
                 claim = self._jobs.claim(
                     self._selection, 1, uuid4(), WORKER, alone=solo
@@ -151,9 +152,10 @@ class InlineWorker:
                     return claim.jobs[0]
                 while claim.more_expired and expiry.sweep(self._jobs.all()):
                     pass
+                moved |= claim.moved_lines
                 if claim.due_in is not None:
                     due_in.append(claim.due_in)
-            if self._jobs.start_after_groups().started:
+            if moved or self._jobs.start_after_groups().started:
                 continue
             if (check_in := expiry.next_check_in(self._jobs)) is not None:
                 due_in.append(check_in)

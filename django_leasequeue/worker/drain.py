@@ -14,6 +14,7 @@ from django_leasequeue.clock import local_time
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
+from django_leasequeue.states import AWAITS_TURN, LIMITED
 from django_leasequeue.tasks.errors import safe
 from django_leasequeue.worker.log import (
     FAILED,
@@ -171,9 +172,13 @@ def listed(counts: Counter[str]) -> str:
     return ", ".join(f"{counts[word]} {word}" for word in WORDS if counts[word])
 
 
+# Jobs that wait for nothing but their time and a worker.
+_FREE = Q(blocked__in=[0, LIMITED])
+
+
 def due_jobs(options: WorkerOptions) -> int:
     """Return how many jobs are due in the queues that the worker takes now."""
-    jobs: QuerySet[Job] = Job.objects.using(options.database).due().filter(blocked=0)
+    jobs: QuerySet[Job] = Job.objects.using(options.database).due().filter(_FREE)
     return jobs.filter(_selected(options.selection) & ~_paused(options)).count()
 
 
@@ -182,13 +187,15 @@ def describe_remaining(options: WorkerOptions) -> str:
     selected, due = _selected(options.selection), Q(run_at__lte=DatabaseNow())
     paused = selected & _paused(options)
     active = selected & ~paused
-    behind, free = active & ~Q(blocked=0), active & Q(blocked=0)
+    in_line = active & Q(blocked=AWAITS_TURN)
+    behind, free = active & ~_FREE & ~in_line, active & _FREE
     now, later = free & due, free & ~due
     pending: QuerySet[Job] = Job.objects.using(options.database).pending()
     numbers = pending.aggregate(
         due=Count("pk", filter=now),
         later=Count("pk", filter=later),
         behind=Count("pk", filter=behind),
+        in_line=Count("pk", filter=in_line),
         paused=Count("pk", filter=paused),
         others=Count("pk", filter=~selected),
         next_at=Min("run_at", filter=later),
@@ -201,6 +208,7 @@ def describe_remaining(options: WorkerOptions) -> str:
         "due": "due",
         "later": f"not due yet (the next at {next_at and local_time(next_at)})",
         "behind": "until other jobs have ended",
+        "in_line": "until their limits allow a start",
         "paused": f"in paused queues ({names})",
         "others": "in queues that this worker does not take",
     }

@@ -21,7 +21,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue import clock, db
 from django_leasequeue.clock import local_time
-from django_leasequeue.concurrency import slots
+from django_leasequeue.concurrency import limits_of, lines, slots
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import with_window
 from django_leasequeue.exceptions import JobNotRunnable
@@ -29,7 +29,14 @@ from django_leasequeue.jobs.claim import Claim
 from django_leasequeue.jobs.claimed_job import ClaimedJob, new_token, terms_of
 from django_leasequeue.jobs.queues import shortest_lease
 from django_leasequeue.models import Job
-from django_leasequeue.states import AWAITS_GROUP, AWAITS_JOBS, AWAITS_SLOT, Status
+from django_leasequeue.states import (
+    AWAITS_JOBS,
+    AWAITS_SLOT,
+    AWAITS_TURN,
+    GROUP_WAITS,
+    LIMITED,
+    Status,
+)
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.child.claimer import Claims
 from django_leasequeue.worker.child.loop import Loop
@@ -220,7 +227,9 @@ class OneJobWorker(InProcess):
 
     # Claims: called by the loop.
 
-    def claim(self, limit: int, solo: bool = False) -> Claim | None:
+    def claim(
+        self, limit: int, solo: bool = False, at_once: int | None = None
+    ) -> Claim | None:
         token = new_token()
         self.announce(token)
         try:
@@ -298,30 +307,36 @@ def _why_not(row: Any, database: str) -> str:
         return f"it expired at {local_time(row.expires_at)}"
     if row.status != Status.PENDING:
         return f"it has ended: {row.status}, {local_time(row.finished_at)}"
-    if row.blocked == AWAITS_GROUP:
+    if row.blocked in GROUP_WAITS:
         return f"jobs of the group {row.after_group!r} wait or run"
     if row.blocked == AWAITS_JOBS:
         return "it waits for the jobs that it follows"
-    if holders := _holders_before(row):
-        ids = ", ".join(map(str, holders))
-        return (
-            f"of its concurrency key {row.concurrency_key!r} at most "
-            f"{row.concurrency_limit} may run at a time, and it is the turn of job {ids}"
-        )
+    if reached := _reached_limit(row):
+        return reached
     if _is_blocked(row):
         return "it waits for others to end"
     return "somebody has its row locked, such as a transaction that is not committed"
 
 
 def _is_blocked(row: Any) -> bool:
-    """Whether a group or a concurrency key keeps the job from being claimed, not just a lock."""
-    return row.blocked not in (0, AWAITS_SLOT) or bool(_holders_before(row))
+    """Whether other jobs or a limit keep the job from being claimed, not just a lock."""
+    may_try = row.blocked in (0, AWAITS_SLOT, LIMITED, AWAITS_TURN)
+    return not may_try or bool(_reached_limit(row))
 
 
-def _holders_before(row: Any) -> list[int]:
-    """Return the jobs that have the slots of the job's key, if all slots are taken."""
-    if row.concurrency_key is None:
-        return []
+def _reached_limit(row: Any) -> str | None:
+    """Return which of the job's limits allows no start now, for people; None if all do."""
     jobs: QuerySet[Job] = QuerySet(Job, using=row._state.db)
-    holders = slots.holders(jobs, row.concurrency_key)
-    return holders if len(holders) >= (row.concurrency_limit or 1) else []
+    limits = limits_of(row)
+    for rate, opens in lines.used_up_rates(jobs, limits).items():
+        return (
+            f"of its rate key {rate.key!r} at most {rate.limit} may start in {rate.per:g} s, "
+            f"the next at {local_time(opens)}"
+        )
+    for key, limit, per in limits:
+        if per is None and len(holders := slots.holders(jobs, key)) >= limit:
+            return (
+                f"of its concurrency key {key!r} at most {limit} may run at a time, and it is "
+                f"the turn of job {', '.join(map(str, holders))}"
+            )
+    return None

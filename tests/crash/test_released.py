@@ -137,6 +137,47 @@ def test_the_old_version_reads_a_job_that_has_cancelled_itself(start):
     finished(start("old", script=LOOK))
 
 
+LIMITED = """
+call_command("migrate", verbosity=0)
+from uuid import uuid4
+from django_leasequeue import Rate
+from django_leasequeue.db import DatabaseNow
+from django_leasequeue.models import Job
+from django_leasequeue.outcomes import Succeeded
+limited = tasks.note.using(rate=Rate("k", 100, per=3600))
+words = ("new", "lost", "released", "ended", "cancelled")
+new, lost, released, ended, cancelled = (limited.dispatch(path, word).job for word in words)
+*_, run = (Job.objects.claim_job(job.pk, uuid4(), "w") for job in (lost, released, ended))
+Job.objects.settle([(run, Succeeded("1"))])
+Job.objects.filter(pk=lost.pk).update(processing_until=DatabaseNow(-1))
+cancelled.cancel()
+tasks.note.using(group="g").dispatch(path, "plain")
+limited.using(after_group="g").dispatch(path, "after")
+"""
+MAKE_PENDING = """
+from django_leasequeue import db
+from django_leasequeue.models import Job
+assert len(Job.objects.all().retry().retried) == 2
+call_command("runjobs", "--drain", "--in-process")
+assert len(Job.objects.all().force_release().released) == 1
+call_command("runjobs", "--drain", "--in-process")
+assert not Job.objects.filter(group_wait__isnull=False)
+assert len([job.why() for job in Job.objects.pending()]) == 6
+assert db.lanes(Job._meta.db_table, "default") == []  # so its workers sleep
+"""
+
+
+def test_old_workers_leave_limited_jobs_alone_however_they_became_pending(
+    start, tmp_path
+):
+    finished(start("new", script=LIMITED))
+    finished(start("old", script=MAKE_PENDING))
+    finished(start("new", "runjobs", "--drain", "--in-process"))
+    words = ("new", "lost", "released", "ended", "cancelled", "after")
+    runs = (tmp_path / "log").read_text().splitlines()
+    assert sorted(runs) == sorted(["plain old", *(f"{word} new" for word in words)])
+
+
 def test_an_old_supervisor_renews_and_gives_back_what_a_new_child_claims(
     worker_process, announcement, tmp_path
 ):

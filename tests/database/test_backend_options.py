@@ -14,7 +14,7 @@ from django.db import connections
 from django.tasks import default_task_backend, task, task_backends
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 
-from django_leasequeue import Dedup, JobSpec, every
+from django_leasequeue import Dedup, JobSpec, Rate, every
 from django_leasequeue.backend import LeaseTask
 from django_leasequeue.exceptions import DedupConflict, UnknownTask
 from django_leasequeue.models import Job
@@ -82,6 +82,24 @@ def test_time_limits_of_the_project(settings, work, given, limit):
     settings.LEASEQUEUE = {"TIMEOUT": 30}
     task(**given)(work)
     assert registry.get(NAME).timeout_in("default") == limit
+
+
+@IN_DECORATOR
+def test_limits_in_the_decorator_are_formats(module):
+    exec("def work(who):\n    return 1\n", vars(module))
+    made = task(rate=Rate("api:{who}", 5, per=60), concurrency="of:{who}")(module.work)
+    assert Job.objects.get(pk=made.using(priority=1).enqueue(7).id).limits == [
+        {"key": "of:7", "limit": 1},
+        {"key": "api:7", "limit": 5, "per": 60},
+    ]
+
+
+def test_limits_of_using_are_taken_as_they_are(work):
+    made = task(work).using(rate=Rate("{who}", 5, per=60))
+    job = Job.objects.get(pk=made.enqueue().id)
+    assert job.limits == [{"key": "{who}", "limit": 5, "per": 60}]
+    with pytest.raises(TypeError, match="Pass rate= to dispatch"):
+        Job.objects.dispatch(made)
 
 
 @IN_DECORATOR

@@ -130,7 +130,7 @@ def test_past_leases_are_looked_for_now_and_then(
         with statements() as seen:
             claimer.claim(1)
         sent.append(len(seen))
-    assert sent == [4, 1, 1, 2]
+    assert sent == [5, 1, 1, 2]
 
 
 def test_a_drain_looks_for_past_leases_before_it_finds_nothing(leases, awake):

@@ -491,8 +491,11 @@ def test_a_job_with_a_key_is_never_taken_without_a_look_at_its_slots(monkeypatch
     usual = db.lanes
     monkeypatch.setattr(
         db,
-        "lanes",
-        lambda *given: [lane._replace(any_keyed=False) for lane in usual(*given)],
+        "lanes_and_lines",
+        lambda *given: (
+            [lane._replace(any_keyed=False) for lane in usual(*given)],
+            None,
+        ),
     )
     late, plain = keyed(), JobFactory()
     assert ids(claim()) == [plain.pk]

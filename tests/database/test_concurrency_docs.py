@@ -12,7 +12,7 @@ from tests.processes import ROOT
 pytestmark = pytest.mark.django_db(transaction=True)
 
 TEXT = (ROOT / "docs/concurrency.md").read_text()
-TASKS, OVERRIDES = documents.blocks("python", TEXT)
+TASKS, OVERRIDES, RATES, SEVERAL = documents.blocks("python", TEXT)
 
 
 @pytest.fixture
@@ -58,3 +58,14 @@ def test_a_queue(settings, tasks):
     assert key(tasks["locate"].using(queue="mail").dispatch(1)) == ("geocoder", 3)
     assert row(add.dispatch(1, 2).job)["concurrency_key"] is None
     assert len(claim()) == 4
+
+
+def test_rates_and_several_limits(tasks):
+    exec(RATES + SEVERAL, tasks)
+    assert Job.objects.get().limits == [{"key": "trial", "limit": 1, "per": 10}]
+    job = tasks["call_api"].dispatch(7).job
+    assert job.limits == [{"key": "api:7", "limit": 100, "per": 60}]
+    exports = [tasks["export"].dispatch(tenant) for tenant in (1, 1, 2)]
+    assert key(exports[0]) == ("tenant:1", 1)
+    claim()
+    assert [row(one.job)["claims"] for one in exports] == [1, 0, 1]

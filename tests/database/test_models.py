@@ -66,6 +66,7 @@ def test_job_starts_as():
         "last_suppressed_at": None,
         "concurrency_key": None,
         "concurrency_limit": None,
+        "limits": None,
         "blocked": 0,
         "schedule": None,
         "tick": None,

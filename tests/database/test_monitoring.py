@@ -184,4 +184,4 @@ def test_statements():
             figures("default")
         counts.add(len(seen))
         assert not [sql for sql in seen if "UPDATE" in sql]
-    assert counts == {11}
+    assert counts == {12}

@@ -10,7 +10,7 @@ import pytest
 from django.conf import settings
 from django.db import connections
 
-from django_leasequeue import Concurrency, Group, db
+from django_leasequeue import Concurrency, Group, Rate, db
 from django_leasequeue.checks import tables
 from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import Dedup
@@ -32,6 +32,8 @@ QUEUES = [f"q{number}" for number in range(8)]
 # Of each queue with two priorities, and two queues with one more lane.
 LANES = 2 * len(QUEUES) + 2
 LIMIT = 5
+# Indexes of which a look for lanes reads the first entry.
+PROBED = {"leasequeue_keyed", "leasequeue_limited"}
 # What a statement may look at: a few index entries and rows for each lane and each job. The
 # table has some 28,000 rows; jobs that are to run alone have lanes of their own.
 FEW = 600
@@ -65,6 +67,10 @@ def backlog(request, django_db_setup, django_db_blocker):
         full = {"concurrency_key": "full", "concurrency_limit": 1, "queue": "q2"}
         for count, traits in [(3000, {"blocked": 1}), (1000, {"succeeded": True})]:
             multiply(JobFactory(using=alias, **full, **traits), count, using=alias)
+        # Limited jobs that wait for their turn, and those that have had it.
+        rated = {"limits": [{"key": "r", "limit": 1, "per": 60}], "queue": "q2"}
+        for traits in [{"blocked": 5}, {"blocked": 4, "succeeded": True}]:
+            multiply(JobFactory(using=alias, **rated, **traits), 1000, using=alias)
         Slots.objects.using(alias).create(key="full", used_at=db.DatabaseNow())
         if request.param:
             analyze(alias)
@@ -135,7 +141,7 @@ def test_158_claim(queues, exclude, first):
     for statement in seen:
         if statement.picks:
             assert not statement.sorts, statement
-            ways = {"leasequeue_claim", "leasequeue_keyed", PRIMARY}
+            ways = {"leasequeue_claim", *PROBED, PRIMARY}
             assert statement.indexes <= ways, statement
             assert "leasequeue_claim" in statement.indexes, statement
     writes = [statement for statement in seen if statement.sql.startswith("UPDATE")]
@@ -172,7 +178,7 @@ def test_lanes_cost_what_they_are():
         lanes = db.lanes(Job.objects.using("other"))
     [statement] = seen
     assert len(lanes) == LANES
-    assert statement.indexes - {"leasequeue_keyed"} == {"leasequeue_claim"}, statement
+    assert statement.indexes - PROBED == {"leasequeue_claim"}, statement
     assert statement.touched <= 20 * LANES, statement
 
 
@@ -184,7 +190,7 @@ def test_lanes_of_other_queues_cost_nothing(queues):
         lanes = db.lanes(Job.objects.using("other"), queues)
     of_all, statement = seen
     assert {lane.queue for lane in lanes} == set(queues) - {"empty"}
-    assert statement.indexes - {"leasequeue_keyed"} == {"leasequeue_claim"}, statement
+    assert statement.indexes - PROBED == {"leasequeue_claim"}, statement
     share = (len(lanes) + len(queues)) / len(every)
     assert statement.touched <= 2 * share * of_all.touched, statement
 
@@ -226,6 +232,18 @@ def test_claim_of_jobs_with_keys(using):
     Job.objects.using(using).filter(queue="limited").delete()
 
 
+def test_claim_of_jobs_with_a_rate():
+    bound_task = add.using(rate=Rate("k", 2, per=3600), queue="rated", database="other")
+    for _ in range(LIMIT):
+        bound_task.dispatch(1, 2)
+    with watched("other") as seen:
+        assert len(claim(LIMIT, "rated", using="other", expired=False)) == 2
+        Job.objects.using("other").start_left_behind()
+    Job.objects.using("other").filter(queue="rated").delete()
+    assert_cheap(seen)
+    assert_written_by_key([one for one in seen if one.sql.startswith("UPDATE")])
+
+
 @pytest.mark.parametrize("counts", [{"full": 1}, {"full": 3}], ids=str)
 def test_the_next_ones_of_a_key_are_found_in_order(counts):
     """However many wait, and however many have ended."""
@@ -242,8 +260,9 @@ def test_the_next_ones_of_a_key_are_found_in_order(counts):
     assert_cheap(seen)
     for statement in seen:
         assert not statement.sorts, statement
-        if statement.indexes - {PRIMARY}:
-            assert statement.indexes == {"leasequeue_awaits_slot"}, statement
+        # The latter is SQLite's name for the key of waiting lines.
+        if ways := statement.indexes - {PRIMARY, "__primary__"}:
+            assert ways == {"leasequeue_awaits_slot"}, statement
 
 
 def test_a_look_for_who_was_forgotten():

@@ -16,6 +16,8 @@ from django_leasequeue.jobs.causes import Cause, Kind, look
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.models.worker import LIVE_FOR
 from django_leasequeue.outcomes import RetryLater, Snoozed
+from django_leasequeue.states import LIMITED
+from django_leasequeue.testing import moving_clock
 from django_leasequeue.worker.supervisor.keeper import BEAT_EVERY
 from tests import documents
 from tests.factories import JobFactory, make_worker
@@ -403,6 +405,18 @@ def test_a_job_with_an_expiry(seconds, expected):
     assert [cause.kind for cause in causes] == expected
     assert causes[-1].data == {"at": job.expires_at}
     assert local_time(job.expires_at) in causes[-1].sentence
+
+
+def test_a_rate_holds_it_back_and_then_its_line():
+    limits = [{"key": "k", "limit": 1, "per": 3600}]
+    _, job = JobFactory.create_batch(2, limits=limits, blocked=LIMITED)
+    make_worker()
+    assert job.why()[0].data["ahead"] == 1
+    claim()
+    assert job.why()[0].kind is Kind.RATE_LIMITED
+    with moving_clock() as moved:
+        moved.move(3600)
+        assert job.why()[0].kind is Kind.IN_LINE
 
 
 def test_every_kind_has_a_test():

@@ -75,7 +75,7 @@ def test_the_context_is_no_argument():
         pass
 
 
-@pytest.mark.parametrize("wrong", [7, b"k", ["k"], True])
+@pytest.mark.parametrize("wrong", [7, b"k", [7], True])
 def test_a_key_of_another_type_is_refused(wrong):
     with pytest.raises(TypeError, match=r"concurrency key .*must be a str"):
         key_of(wrong)

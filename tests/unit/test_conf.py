@@ -128,6 +128,7 @@ def test_there_are_settings_of_both_kinds():
         {
             "BACKOFF",
             "CONCURRENCY",
+            "RATE",
             "IMMEDIATE",
             "KEEP_CONNECTIONS",
             "MIDDLEWARE",

@@ -46,6 +46,7 @@ def test_defaults():
         "group": None,
         "concurrency_key": None,
         "concurrency_limit": None,
+        "limits": None,
     }
     assert (found.delay, found.run_at) == (dt.timedelta(0), None)
     assert found.dedup is found.key is None

@@ -60,7 +60,9 @@ _KEYS_EVERY, _KEYS_SELDOM = 2.0, 30.0
 class Claims(Protocol):
     """Where the loop gets its jobs."""
 
-    def claim(self, limit: int, solo: bool = False) -> Claim | None:
+    def claim(
+        self, limit: int, solo: bool = False, at_once: int | None = None
+    ) -> Claim | None:
         """Claim up to `limit` jobs; None if that is not possible now. See Claimer."""
 
     def close(self) -> None:
@@ -98,10 +100,13 @@ class Claimer:
         # When that answer was lost, if the server may have gone on with the claim.
         self._lost_at: float | None = None
 
-    def claim(self, limit: int, solo: bool = False) -> Claim | None:
+    def claim(
+        self, limit: int, solo: bool = False, at_once: int | None = None
+    ) -> Claim | None:
         """Claim up to `limit` jobs; None, after a pause, if that is not possible now.
 
-        `solo`: whether to claim jobs that run solo, or only others.
+        `solo`: whether to claim jobs that run solo, or only others. `at_once`: how many jobs would
+        start at once; None if all.
         """
         self._unanswered.give_back()
         try:
@@ -116,7 +121,9 @@ class Claimer:
         now = clock.now()
         try:
             with self._bounded:
-                claim, expired = self._send(token, limit, solo, now >= self._expired_at)
+                claim, expired = self._send(
+                    token, limit, solo, at_once, now >= self._expired_at
+                )
         except Exception as error:
             # Whatever the error, a worker that ended for it would meet it again.
             self._wakeup.sleep(self._failed(error, now))
@@ -161,7 +168,7 @@ class Claimer:
         return token
 
     def _send(
-        self, token: UUID, limit: int, solo: bool, expired: bool
+        self, token: UUID, limit: int, solo: bool, at_once: int | None, expired: bool
     ) -> tuple[Claim, bool]:
         """Claim; return the answer, and whether leases that have ended were looked for."""
 
@@ -174,6 +181,7 @@ class Claimer:
                 expired=expired,
                 since=self._since,
                 alone=solo,
+                at_once=at_once,
             )
 
         self._free_slots.look(self._jobs)
@@ -311,10 +319,11 @@ class FreeSlotCheck:
 
     The worker that ends a run lets the next job of the key start. So this finds only what a
     worker left that died in between. It looks now and then, at a few hundred keys at a time.
+    More seldom it looks for limited jobs whose wait for a group an older release has ended.
     """
 
     def __init__(self) -> None:
-        self._due_at = clock.now()
+        self._due_at = self._groups_at = clock.now()
         # The last key that was looked at; "" to begin with the first.
         self._after = ""
 
@@ -326,6 +335,9 @@ class FreeSlotCheck:
         """Look if that is due, or `now` through all keys. Raises the database's errors."""
         if not now and clock.now() < self._due_at:
             return
+        if now or clock.now() >= self._groups_at:
+            jobs.start_left_behind()
+            self._groups_at = clock.now() + _KEYS_SELDOM
         self._after, seen = jobs.call_forgotten("" if now else self._after)
         while now and self._after:
             self._after, seen = jobs.call_forgotten(self._after)

@@ -121,7 +121,7 @@ class Loop:
             return
         # Looked at before the claim: what ends after it may leave another job due.
         busy = len(self._running) > 0
-        claim = self._claimer.claim(1 if solo else limit, solo)
+        claim = self._claimer.claim(1 if solo else limit, solo, self._executor.free)
         if claim is None:
             return
         self._solo.saw(solo, claim)
@@ -136,6 +136,8 @@ class Loop:
                 # All of them start at once, if this thread is out of the way.
                 time.sleep(_OUT_OF_THE_WAY)
             return
+        if claim.moved_lines and (claim.due_in or 0) < 0:
+            return  # jobs behind those that wait now may start
         if self._solo.choose(len(self._running)) != solo:
             return  # by what the claim saw it is the turn of the others
         if not busy and (claim.due_in is None or claim.due_in > 0):

@@ -1,0 +1,75 @@
+"""Rates: wrong values, and the rule of the sliding window."""
+
+import random
+from bisect import bisect_right
+from datetime import timedelta
+
+import pytest
+
+from django_leasequeue import Concurrency, Rate
+from django_leasequeue.concurrency.window import EXACT, SECOND, Window
+from django_leasequeue.conf import conf
+from django_leasequeue.tasks.options import TaskOptions
+
+
+@pytest.mark.parametrize(
+    ("values", "error", "words"),
+    [
+        (("", 1, 1), ValueError, "rate key"),
+        ((100, 1, 1), TypeError, "rate key"),
+        (("k", 0, 1), ValueError, "at least 1"),
+        (("k", 1.5, 1), TypeError, "limit of a rate"),
+        (("k", 1, 0), ValueError, "per must be at least"),
+        (("k", 1, "1m"), TypeError, "per must be seconds"),
+    ],
+)
+def test_a_wrong_rate(values, error, words):
+    with pytest.raises(error, match=words):
+        Rate(*values)
+
+
+def test_a_timedelta_is_seconds():
+    assert Rate("k", 1, per=timedelta(minutes=1)) == Rate("k", 1, per=60)
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"rate": "10/m"}, "must be a Rate"),
+        ({"rate": Rate("{nobody}", 1, 1)}, "The rate key .* none of its arguments"),
+        ({"rate": [Rate("k", 1, 1)] * 11}, "at most 10"),
+        ({"concurrency": ["a", "{nobody}"]}, "none of its arguments"),
+        ({"concurrency": ["a", Concurrency("b", supersedes=True)]}, "Only the first"),
+    ],
+)
+def test_wrong_limits_of_a_task(options, words):
+    with pytest.raises((TypeError, ValueError), match=words):
+        TaskOptions(name="t", func=lambda customer: None, **options)
+
+
+@pytest.mark.parametrize(
+    ("value", "problem"),
+    [(5, "E003"), ({"limit": 5}, "E003"), ([{"limit": 5, "per": 0}], "E004")],
+)
+def test_a_wrong_rate_of_a_queue(settings, value, problem):
+    settings.LEASEQUEUE = {"QUEUES": {"mail": {"RATE": value}}}
+    assert [one.id for one in conf.problems()] == [problem]
+
+
+@pytest.mark.parametrize("limit", [1, 7, EXACT, 4 * EXACT])
+def test_a_window_against_the_list_of_all_starts(limit):
+    """Never early, on time or one step late, and short whatever the limit is."""
+    dice, stored, starts, now = random.Random(limit), [], [], 0
+    late = SECOND // EXACT if limit > EXACT else 0
+    for _ in range(2500):
+        now += dice.randrange(SECOND // limit)
+        exact = max(now, starts[-limit] + SECOND) if len(starts) >= limit else now
+        now = Window(stored, 1, now).opens_at(limit)
+        assert exact <= now <= exact + late
+        window = Window(stored, 1, now)
+        assert window.opens_at(limit) == now
+        window.add_start()
+        stored = window.starts
+        starts.append(now)
+        assert len(starts) - bisect_right(starts, now - SECOND) <= limit
+        assert len(stored) <= 2 * EXACT + 1
