@@ -22,6 +22,8 @@ class JobFactory(factory.django.DjangoModelFactory):
     kwargs = {}
     run_at = DatabaseNow()
     created_at = DatabaseNow()
+    # For each trait without a default, factory_boy formats a long error and drops it.
+    expired = succeeded = failed = cancelled = keyed = scheduled = False
 
     class Params:
         leased = factory.Trait(
