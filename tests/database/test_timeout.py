@@ -16,6 +16,7 @@ from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
 from django_leasequeue.worker.run import atomic, runner
 from django_leasequeue.worker.run.timeout import Deadlines, Limit
+from django_leasequeue.worker.supervisor import killed_runs
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
 from django_leasequeue.worker.supervisor.lease_table import Holding, OrphanedJobs, Term
 from django_leasequeue.worker.threads import Level
@@ -238,14 +239,14 @@ def test_what_the_row_says_already_stays(fields):
 def test_what_its_process_commits_meanwhile_stays(monkeypatch, outcome):
     """By then the supervisor has seen the row as running, under the same token."""
     JobFactory()
-    job, held = claim(), TimedOutRun._held
+    job, read = claim(), killed_runs.read_claimed
 
-    def commit_late(late, database):
-        found = held(late, database)
+    def commit_late(*args, **kwargs):
+        found = read(*args, **kwargs)
         Job.objects.settle([(job, outcome)])
         return found
 
-    monkeypatch.setattr(TimedOutRun, "_held", commit_late)
+    monkeypatch.setattr(killed_runs, "read_claimed", commit_late)
     run = TimedRun(job.token, job.id, 30.0, clock.now() - 5.2, 60.0)
     verdict, _ = TimedOutRun(run, 35.2).settle("default")
     assert verdict.value == "lost"
