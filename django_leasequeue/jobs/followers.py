@@ -14,11 +14,12 @@ from functools import partial
 from heapq import nsmallest
 from typing import Any
 
-from django.db.models import Count, Min, OuterRef, QuerySet, Subquery
+from django.db.models import Count, Max, Min, QuerySet
 
 from django_leasequeue import clock, db
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import changes, dependencies
+from django_leasequeue.jobs.actions import batches
 from django_leasequeue.jobs.dependencies import FOLLOWERS, REMOVED, UNFINISHED
 from django_leasequeue.states import AWAITS_JOBS, Status
 
@@ -98,32 +99,34 @@ def _affected_by(rows: QuerySet[Any], ended: list[int]) -> set[int]:
     """Return the followers whose wait the end of these jobs may have ended.
 
     A success can't while the newest predecessor is unfinished. That one mostly ends last, so the
-    other predecessors of a large fan-in are not read again after each success.
+    rows of a large fan-in's other predecessors are not read again after each success.
     """
-    table = dependencies.table(rows)
-    newest = table.filter(job_id=OuterRef("job_id")).order_by("-job_id", "-pk")
-    # No join, which would leave out a predecessor that was removed.
-    predecessor = rows.filter(pk=OuterRef("predecessor_id")).order_by()
-    by_id = table.filter(predecessor_id__in=ended).values_list(
-        "job_id",
-        Subquery(predecessor.values("status")),
-        Subquery(newest.values("predecessor__status")[:1]),
-    )
-    found = {pk for pk, *statuses in by_id if _may_end_wait(*statuses)}
-    newest = rows.filter(group=OuterRef("group")).order_by("-group", "-pk")
-    members = db.with_ids(rows, ended, group__isnull=False).order_by()
-    by_group = members.values_list(
-        "group", "status", Subquery(newest.values("status")[:1])
-    )
-    if groups := {group for group, *statuses in by_group if _may_end_wait(*statuses)}:
+    table, members = dependencies.table(rows), rows.order_by()
+    jobs = list(db.with_ids(members, ended).values_list("pk", "status", "group"))
+    succeeded = {pk for pk, status, _ in jobs if status == Status.SUCCEEDED}
+
+    by_id = table.filter(predecessor_id__in=ended)
+    pairs = list(by_id.values_list("job_id", "predecessor_id"))
+    found = {pk for pk, predecessor in pairs if predecessor not in succeeded}
+    for some in batches({pk for pk, _ in pairs} - found):
+        theirs = table.filter(job_id__in=some).values_list("job_id")
+        found |= _with_ended_newest(rows, theirs.annotate(Max("predecessor_id")))
+
+    by_group = table.filter(group__in={group for *_, group in jobs} - {None})
+    if followed := set(by_group.values_list("group", flat=True).distinct()):
+        theirs = members.filter(group__in=followed).values_list("group")
+        groups = _with_ended_newest(rows, theirs.annotate(Max("pk")))
+        groups |= followed & {group for pk, _, group in jobs if pk not in succeeded}
         found.update(table.filter(group__in=groups).values_list("job_id", flat=True))
     return found
 
 
-def _may_end_wait(status: str | None, of_newest: str | None) -> bool:
-    if status in UNFINISHED:
-        return False
-    return status != Status.SUCCEEDED or of_newest not in UNFINISHED
+def _with_ended_newest(rows: QuerySet[Any], pairs: Iterable[Any]) -> set[Any]:
+    """Return the keys of those pairs (key, job id) whose job neither waits nor runs."""
+    newest = dict(pairs)
+    left = db.with_ids(rows, newest.values(), status__in=UNFINISHED).order_by()
+    unfinished = set(left.values_list("pk", flat=True))
+    return {key for key, pk in newest.items() if pk not in unfinished}
 
 
 def progress_of(rows: QuerySet[Any], claims: dict[int, int]) -> dict[int, Progress]:

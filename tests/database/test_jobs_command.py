@@ -176,7 +176,7 @@ def test_show(jobs):
     answer = jobs("show", job.pk, "--json").json
     assert answer["args"] == ["Zoë"] and answer["errors"][-1] == entry
     assert answer["steps"][0]["name"] == "charge"
-    assert set(answer) == {*row(job), "steps", "timeline"}
+    assert set(answer) == {*row(job), "after", "followers", "steps", "timeline"}
 
 
 def test_show_leaves_out_what_the_task_hides(jobs):
