@@ -39,6 +39,7 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.after import prepare_followers
 from django_leasequeue.tasks.job_spec import (
     After,
+    Batch,
     DispatchKeywords,
     JobSpec,
     TaskLike,
@@ -237,11 +238,11 @@ class JobQuerySet(VerbQuerySet["Job"]):
         `specs`: JobSpec objects, or what `task.spec(...)` makes. Returns one Dispatch a spec,
         in order. Raises what dispatch() raises, naming the spec, before anything is written.
         """
-        listed, prepared = [], []
+        listed, prepared, batch = [], [], Batch()
         for number, spec in enumerate(specs):
             listed.append(spec)
             try:
-                prepared.append(prepare_job(spec))
+                prepared.append(batch.prepare(spec))
             except Exception as error:
                 error.add_note(
                     f"In spec {number} of dispatch_many; nothing was stored."

@@ -395,17 +395,17 @@ def update_in_order(
 def inserted(rows: QuerySet[Any], values: dict[str, Any]) -> Any:
     """Return the instance of a row that was inserted with these values by attribute.
 
-    Fields that are not among them are at their defaults. What is an expression is deferred:
-    the database worked it out, and it is read when it is first asked for.
+    Fields that are not among them are at their defaults. A time that is an expression is deferred:
+    the database computed it, and it is read when it is first asked for.
     """
     model: Any = rows.model
-    defaults, fresh = _defaults(model)
+    defaults, fresh, times = _defaults(model)
     known = defaults | values
     for name, default in fresh.items():
         if name not in values:
             known[name] = default()
-    for name, value in values.items():
-        if hasattr(value, "resolve_expression"):
+    for name in times:
+        if name in values and isinstance(values[name], models.Expression):
             del known[name]
     return loaded(rows, known)
 
@@ -413,8 +413,8 @@ def inserted(rows: QuerySet[Any], values: dict[str, Any]) -> Any:
 @lru_cache
 def _defaults(
     model: type[Model],
-) -> tuple[dict[str, Any], dict[str, Callable[[], Any]]]:
-    """Return the defaults in the order of the fields, and what makes those that change."""
+) -> tuple[dict[str, Any], dict[str, Callable[[], Any]], list[str]]:
+    """Return the defaults of all fields, what makes the mutable ones, and the names of times."""
     fields = model._meta.concrete_fields
     defaults = {field.attname: field.get_default() for field in fields}
     fresh = {
@@ -422,7 +422,8 @@ def _defaults(
         for field in fields
         if field.has_default() and callable(field.default)
     }
-    return defaults, fresh
+    times = [one.attname for one in fields if isinstance(one, models.DateTimeField)]
+    return defaults, fresh, times
 
 
 def loaded(rows: QuerySet[Any], values: dict[str, Any]) -> Any:

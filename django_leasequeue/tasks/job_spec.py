@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from operator import attrgetter, is_
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias, TypedDict
 
@@ -131,7 +132,7 @@ class PreparedJob:
 
     # By column.
     values: dict[str, Any]
-    # The JSON of args, kwargs and meta, as it goes into the row.
+    # The JSON of args and kwargs, as it goes into the row.
     texts: dict[str, str]
     # From the database's now; without effect if there is a `run_at`.
     delay: timedelta
@@ -185,17 +186,10 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         )
     task = registry.resolve(spec.task)
     registry.check_discoverable(task)
-    args = _as_list(spec.args)
-    kwargs, meta = _as_dict("kwargs", spec.kwargs), _as_dict("meta", spec.meta)
-    _bind(task, args, kwargs)
     max_bytes = conf.max_argument_bytes
-    texts = {
-        "args": serialization.dump(
-            args, what="args", max_bytes=max_bytes, names=task.positional
-        ),
-        "kwargs": _json("kwargs", kwargs, max_bytes),
-        "meta": _json("meta", meta, max_bytes, _STORED_IN_JSON),
-    }
+    args, kwargs, texts = _arguments(spec, task, max_bytes)
+    meta = _as_dict("meta", spec.meta)
+    meta_text = _json("meta", meta, max_bytes, _STORED_IN_JSON)
     queue, priority, group = task.queue, task.priority, spec.group
     if spec.queue is not None:
         queue = check_queue(spec.queue)
@@ -217,14 +211,14 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         # As a worker will see them.
         "args": args and serialization.load(texts["args"]),
         "kwargs": kwargs and serialization.load(texts["kwargs"]),
-        "meta": meta and serialization.load(texts["meta"]),
+        "meta": meta and serialization.load(meta_text),
         "priority": priority,
         "max_attempts": _max_attempts(spec, task, queue),
         "group": group,
         **limits,
     }
     delay, run_at = when_due(spec.delay, spec.run_at)
-    size = len(texts["args"]) + len(texts["kwargs"]) + len(texts["meta"])
+    size = len(texts["args"]) + len(texts["kwargs"]) + len(meta_text)
     timeout = None
     if spec.timeout is not INHERIT:
         timeout = check_limit("timeout", spec.timeout) or 0.0
@@ -243,6 +237,61 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         expires=None if expires is None else when_expired(expires, run_at or delay),
         sqlite_problem=_sqlite_problem(task, queue, timeout) if task.atomic else None,
     )
+
+
+class Batch:
+    """Prepares the specs of a batch one after the other, as prepare_job() does.
+
+    Most specs differ from the one before only in their arguments. Their options are checked once.
+    """
+
+    def __init__(self) -> None:
+        # The last spec whose options do not depend on its arguments, its task, and its job.
+        self._pattern: tuple[JobSpec, TaskOptions, PreparedJob] | None = None
+        self._max_bytes = conf.max_argument_bytes
+
+    def prepare(self, spec: JobSpec) -> PreparedJob:
+        """Check a spec and return what to store."""
+        if self._pattern is not None and type(spec) is JobSpec:
+            first, task, job = self._pattern
+            # By identity: True equals 1, and is no priority.
+            if spec.task is first.task and all(map(is_, spec[3:], first[3:])):
+                return self._with_arguments(job, spec, task)
+        job = prepare_job(spec)
+        task = registry.resolve(spec.task)
+        from_arguments = task.dedup, task.concurrency, task.rate
+        mutable = spec.meta, spec.concurrency, spec.rate
+        if from_arguments == mutable == (None, None, None):
+            self._pattern = spec, task, job
+        return job
+
+    def _with_arguments(
+        self, pattern: PreparedJob, spec: JobSpec, task: TaskOptions
+    ) -> PreparedJob:
+        job = PreparedJob(*_all_fields(pattern))  # a fifth of the time of replace()
+        args, kwargs, texts = _arguments(spec, task, self._max_bytes)
+        job.values = values = pattern.values.copy()
+        values["args"] = args and serialization.load(texts["args"])
+        values["kwargs"] = kwargs and serialization.load(texts["kwargs"])
+        values["meta"] = {}
+        job.texts, job.dispatched_by = texts, current_origin()
+        job.size = len(texts["args"]) + len(texts["kwargs"]) + len("{}")
+        return job
+
+
+_all_fields = attrgetter(*PreparedJob.__dataclass_fields__)
+
+
+def _arguments(
+    spec: JobSpec, task: TaskOptions, max_bytes: int
+) -> tuple[list[Any], dict[str, Any], dict[str, str]]:
+    """Check the arguments of a spec; return args, kwargs, and the JSON of both by name."""
+    args, kwargs = _as_list(spec.args), _as_dict("kwargs", spec.kwargs)
+    _bind(task, args, kwargs)
+    text = serialization.dump(
+        args, what="args", max_bytes=max_bytes, names=task.positional
+    )
+    return args, kwargs, {"args": text, "kwargs": _json("kwargs", kwargs, max_bytes)}
 
 
 def _bind(task: TaskOptions, args: list[Any], kwargs: dict[str, Any]) -> None:

@@ -1,5 +1,6 @@
 """What a dispatch checks before it goes to the database, and what it makes of it."""
 
+import dataclasses
 import datetime as dt
 import uuid
 from decimal import Decimal
@@ -7,9 +8,10 @@ from decimal import Decimal
 import pytest
 from django.utils.translation import gettext_lazy
 
-from django_leasequeue import Dedup, JobSpec
+from django_leasequeue import Dedup, JobSpec, Rate
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
-from django_leasequeue.tasks.job_spec import prepare_job
+from django_leasequeue.tasks.job_spec import Batch, dispatched_by, prepare_job
+from tests import tasks
 from tests.job_rows import temporary_task
 from tests.models import Effect
 from tests.tasks import add
@@ -317,3 +319,36 @@ def test_dedup_of_the_dispatch_comes_first():
     ) as made:
         assert prepare_job(JobSpec(made, [7])).dedup == Dedup("order:7")
         assert prepare_job(JobSpec(made, [7], dedup="k")).key == ("default", "k")
+
+
+def test_a_batch_prepares_each_spec_as_if_it_were_the_only_one():
+    def specs():
+        meta = {}
+        for bound in (tasks.add, tasks.add.using(queue="q", delay=5, timeout=3)):
+            yield bound.spec(1, 2)
+            with dispatched_by("another origin"):
+                yield bound.spec([3], b=40)
+            yield bound.spec(a=5, b=6)
+        for meta["number"] in (1, 2):
+            yield tasks.add.using(meta=meta).spec(1, 2)
+        for option in (
+            {"dedup": lambda a, b: f"id:{a}"},
+            {"concurrency": "key:{a}"},
+            {"rate": Rate("rate:{a}", 1, per=1)},
+        ):
+            keyed = type(tasks.add)(dataclasses.replace(tasks.add.options, **option))
+            yield from (keyed.spec(1, 2), keyed.spec(3, 4))
+
+    batch = list(map(Batch().prepare, specs()))
+    assert batch == list(map(prepare_job, specs()))
+    assert batch[0].values["meta"] is not batch[1].values["meta"]
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"priority": True}, {"args": [1]}, {"args": [1, object()]}]
+)
+def test_a_batch_refuses_a_wrong_spec_after_a_similar_one(wrong):
+    batch, right = Batch(), tasks.add.using(priority=1).spec(1, 2)
+    batch.prepare(right)
+    with pytest.raises(TypeError):
+        batch.prepare(right._replace(**wrong))
