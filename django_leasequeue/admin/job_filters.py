@@ -7,18 +7,23 @@ among the jobs next to where the list begins (`reach`).
 import contextlib
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple, TypeVar
 
 from django.contrib import admin
+from django.contrib.admin.options import IncorrectLookupParameters
 from django.db.models import QuerySet
 from django.http import HttpRequest
+from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
 from django_leasequeue.admin import base
+from django_leasequeue.clock import local_time
 from django_leasequeue.db.bounded_reads import distinct
+from django_leasequeue.jobs.search import State, in_state
 from django_leasequeue.models import GroupWait, Job, Schedule
-from django_leasequeue.states import FINAL, Status
+from django_leasequeue.states import AWAITS_TURN, FINAL, LIMITED, Status
 from django_leasequeue.tasks import registry
 
 # Names that a filter offers.
@@ -38,6 +43,9 @@ class ExactFilter(admin.SimpleListFilter):
         self, request: HttpRequest, model_admin: "admin.ModelAdmin[Any]"
     ) -> list[tuple[str, str]]:
         names = self.names(model_admin.get_queryset(request))[:MOST_NAMES]
+        if len(names) == MOST_NAMES:
+            cut = _("%(title)s (the first %(count)d)")
+            self.title = cut % {"title": self.title, "count": MOST_NAMES}
         value = self.value()
         if value is not None and value not in names:
             names.append(value)
@@ -93,6 +101,81 @@ class GroupFilter(ExactFilter):
     parameter_name = "group"
 
 
+class StateFilter(admin.SimpleListFilter):
+    """Pending jobs by what they wait for."""
+
+    title = _("state of pending jobs")
+    parameter_name = "state"
+
+    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
+        return list(State.choices)
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        state = self.value()
+        if state is None:
+            return queryset
+        if state not in State.values:
+            raise IncorrectLookupParameters(f"{state!r} is no state.")
+        return queryset.filter(in_state(state))
+
+
+class EndedFilter(admin.SimpleListFilter):
+    """Jobs that ended on one side of an instant."""
+
+    lookup: str
+
+    def offered(self) -> dict[str, Any]:
+        """Return the labels of the instants to offer, by their ISO form."""
+        return {}
+
+    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
+        offered = self.offered()
+        if value := self.value():
+            offered.setdefault(value, local_time(instant(value)))
+        return list(offered.items())
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        value = self.value()
+        return queryset.filter(**{self.lookup: instant(value)}) if value else queryset
+
+
+class EndedSinceFilter(EndedFilter):
+    """Jobs that ended at an instant or later."""
+
+    title = _("ended since")
+    parameter_name = "ended_since"
+    lookup = "finished_at__gte"
+
+    def offered(self) -> dict[str, Any]:
+        # This process's clock will do: the instant is only offered, and stands in the address.
+        now = datetime.now(UTC).replace(second=0, microsecond=0)
+        instants = {
+            now - timedelta(hours=1): _("An hour ago"),
+            timezone.localtime(now).replace(hour=0, minute=0): _("Midnight"),
+            now - timedelta(days=1): _("24 hours ago"),
+            now - timedelta(days=7): _("7 days ago"),
+        }
+        return {at.isoformat(): label for at, label in instants.items()}
+
+
+class EndedUntilFilter(EndedFilter):
+    """Jobs that ended before an instant."""
+
+    title = _("ended before")
+    parameter_name = "ended_until"
+    lookup = "finished_at__lt"
+
+
+def instant(text: str) -> datetime:
+    """Return the ISO instant of an address. Without an offset it is in the current time zone."""
+    try:
+        at = datetime.fromisoformat(text)
+        at = timezone.make_aware(at) if timezone.is_naive(at) else at
+        return timezone.localtime(at.astimezone(UTC))
+    except (ValueError, OverflowError) as error:
+        raise IncorrectLookupParameters(f"{text!r} is no instant.") from error
+
+
 # --- Which rows of the job table a list looks at
 
 # Jobs that a list looks at where no index leads to those it wants: half a second on the
@@ -115,6 +198,9 @@ class Wanted(NamedTuple):
     task: str | None = None
     group: str | None = None
     schedule: str | None = None
+    state: str | None = None
+    ended_since: str | None = None
+    ended_until: str | None = None
 
 
 class Range(NamedTuple):
@@ -281,9 +367,16 @@ def queues(jobs: QuerySet[Job]) -> list[str]:
 
 def _by_status(jobs: QuerySet[Job], wanted: Wanted, where: Range) -> Iterator[Indexed]:
     statuses = list(Status) if wanted.status is None else [wanted.status]
+    if wanted.state is not None:
+        statuses = [one for one in statuses if one == Status.PENDING]
+    if wanted.ended_since or wanted.ended_until:
+        statuses = [one for one in statuses if one in FINAL]
+    if wanted.ended_since:
+        jobs = jobs.filter(finished_at__gte=instant(wanted.ended_since))
+    if wanted.ended_until:
+        jobs = jobs.filter(finished_at__lt=instant(wanted.ended_until))
     final = sorted(FINAL.intersection(statuses))
-    of_any_task = wanted.task is None
-    of_any = of_any_task and wanted.queue is None
+    of_any = wanted.task is None and wanted.queue is None
     if final:
         found, is_whole = finished(
             jobs, final, wanted.queue, wanted.task, where.oldest_first
@@ -293,10 +386,26 @@ def _by_status(jobs: QuerySet[Job], wanted: Wanted, where: Range) -> Iterator[In
         found, is_whole = _through(jobs, "leasequeue_lease", [{}], base.MOST)
         yield Indexed(found, of_any, is_whole)
     if Status.PENDING in statuses:
+        yield from _pending(jobs, wanted)
+
+
+def _pending(jobs: QuerySet[Job], wanted: Wanted) -> Iterator[Indexed]:
+    of_any_task = wanted.task is None
+    of_any = of_any_task and wanted.queue is None
+    of_state = jobs if wanted.state is None else jobs.filter(in_state(wanted.state))
+    limited = of_state.filter(
+        status=Status.PENDING, limits__isnull=False, blocked__in=(LIMITED, AWAITS_TURN)
+    )
+    # MySQL has limited jobs in the claim index; the others have an index of them.
+    with db.force_index(jobs, "leasequeue_claim"):
+        found = {*limited.values_list("pk", flat=True)[: base.MOST + 1]}
+    yield Indexed(found, of_any, len(found) <= base.MOST)
+    if wanted.state != State.BLOCKED:
         names = queues(jobs) if wanted.queue is None else [wanted.queue]
         lanes = [{"suspect": one, "queue": name} for name in names for one in (0, 1)]
-        found, is_whole = _through(jobs, "leasequeue_claim", lanes, ENTRIES)
+        found, is_whole = _through(of_state, "leasequeue_claim", lanes, ENTRIES)
         yield Indexed(found, of_any_task, is_whole and len(names) < MOST_QUEUES)
+    if wanted.state in (None, State.BLOCKED):
         found, is_whole = _through(jobs, "leasequeue_awaits_slot", [{}], base.MOST)
         yield Indexed(found, of_any, is_whole)
         waits = GroupWait.objects.using(jobs.db).order_by()

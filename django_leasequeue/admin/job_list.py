@@ -25,9 +25,10 @@ from django_leasequeue.states import Status
 # Parameters of the list's address: when the jobs were dispatched; the id at which the list begins;
 # that a search looks for parts of names although there are whole ones.
 DISPATCHED, FROM, PARTS = "dispatched", "from", "parts"
+ENDED = ("ended_since", "ended_until")
 # The fields of Wanted, by the parameters that filter by them.
 _WANTED = dict(zip(Wanted._fields, Wanted._fields, strict=True)) | {
-    "status": "status__exact"
+    "status__exact": "status"
 }
 
 
@@ -100,6 +101,10 @@ class JobList(NarrowList):
             # Not among the parameters, which new searches and other filters keep.
             self.params.pop(key, None)
             self.filter_params.pop(key, None)
+        for key in ENDED:
+            # The form sends its empty fields, too.
+            if self.params.get(key) == "":
+                del self.params[key], self.filter_params[key]
         text, self.query = self.query, ""  # which is searched for below
         try:
             rows = super().get_queryset(request, exclude_parameters)
@@ -170,7 +175,7 @@ class JobList(NarrowList):
     def _wanted(self) -> Wanted:
         filters = {
             name: self.filter_params[key][0]
-            for name, key in _WANTED.items()
+            for key, name in _WANTED.items()
             if len(self.filter_params.get(key, ())) == 1
         }
         if filters.get("status") not in Status.values:

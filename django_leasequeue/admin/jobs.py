@@ -21,9 +21,12 @@ from django_leasequeue.admin.group_page import GroupPageAdmin
 from django_leasequeue.admin.job_actions import ActingAdmin
 from django_leasequeue.admin.job_filters import (
     NEXT,
+    EndedSinceFilter,
+    EndedUntilFilter,
     GroupFilter,
     QueueFilter,
     ScheduleFilter,
+    StateFilter,
     TaskFilter,
 )
 from django_leasequeue.admin.job_list import FoundPaginator, JobList
@@ -133,7 +136,16 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
     )
     list_display_links = ("id", TASK)
     hidden = display.OF_JOB
-    list_filter = ("status", QueueFilter, TaskFilter, ScheduleFilter, GroupFilter)
+    list_filter = (
+        "status",
+        StateFilter,
+        EndedSinceFilter,
+        EndedUntilFilter,
+        QueueFilter,
+        TaskFilter,
+        ScheduleFilter,
+        GroupFilter,
+    )
     # By any other column the whole table would be sorted.
     sortable_by = ("id", "age")
     search_fields = ("id",)  # for the box to be there; `search` decides what is found

@@ -133,6 +133,52 @@ def test_filters_offer_what_costs_nothing_to_know(admin_client):
         assert "DISTINCT" not in sql
 
 
+def test_pending_jobs_by_state(admin_client, short_reach):
+    """Every pending job is in one state, and is found however old it is."""
+    limits = [["api", 1, 60]]
+    made = {
+        "ready": [JobFactory(attempts=1), JobFactory(blocked=4, limits=limits)],
+        "scheduled": [JobFactory(scheduled=True)],
+        "retrying": [JobFactory(scheduled=True, attempts=1)],
+        "blocked": [
+            JobFactory(blocked=3, scheduled=True),
+            JobFactory(blocked=1, concurrency_key="k"),
+            JobFactory(blocked=5, limits=limits),
+        ],
+    }
+    GroupWait.objects.create(job=made["blocked"][0], group="")
+    JobFactory.create_batch(3, leased=True)
+    for state, jobs in made.items():
+        for more in ("", "&queue=default&task=tests.tasks.add&status=pending"):
+            assert listed(admin_client, f"?state={state}{more}&o=1") == [
+                job.pk for job in jobs
+            ]
+    assert len(listed(admin_client, "?status__exact=pending")) == 7
+    assert listed(admin_client, "?state=blocked&queue=other") == []
+    assert listed(admin_client, "?state=ready&status__exact=running") == []
+
+
+def test_jobs_by_when_they_ended(admin_client, short_reach, settings):
+    """From inclusive, to exclusive, whenever they were dispatched."""
+    settings.TIME_ZONE = "Asia/Tokyo"
+    one, two, three = (
+        JobFactory(failed=True, finished_at=at(f"2026-03-05T0{hour}:00")).pk
+        for hour in (1, 2, 3)
+    )
+    JobFactory.create_batch(3)
+    for query, ids in {
+        "ended_since=2026-03-05T02:00Z": [three, two],
+        "ended_since=&ended_until=2026-03-05T02:00%2B00:00": [one],
+        "ended_since=2026-03-05T11:00&ended_until=2026-03-05T12:00&queue=default": [
+            two
+        ],
+        "ended_since=2026-03-05&status__exact=succeeded": [],
+    }.items():
+        assert listed(admin_client, f"?{query}") == ids, query
+    for query in ("ended_since=x", "ended_until=0001-01-01", "state=x"):
+        assert admin_client.get(f"{JOBS}?{query}").status_code == 302
+
+
 # --- When they were dispatched
 
 
@@ -247,6 +293,9 @@ QUERIES = [
     "?status__exact=succeeded",
     "?status__exact=failed&o=1",
     "?queue=default",
+    "?state=ready",
+    "?state=blocked",
+    "?ended_since={day}&status__exact=failed",
     "?task=tests.tasks.add",
     "?group=import",
     "?group=import&status__exact=failed",
