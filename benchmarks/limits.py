@@ -35,7 +35,7 @@ from tests import servers
 # By concurrency key.
 LIMITS = {"one": 1, "two": 2, "three": 3, "five": 5}
 # By rate key, the limit and its seconds. Jobs come a little faster than that.
-RATES = {"even": (1, 0.15), "burst": (7, 1), "long": (20, 3)}
+RATES = {"even": (1, 0.2), "burst": (4, 1), "long": (9, 2)}
 # Jobs a second, seconds of the longest, and between two kills.
 RATE, LONGEST, PAUSE = 40, 0.1, (0.3, 1.5)
 # Seconds in which all jobs must have ended once the kills are over, and for a stop.
@@ -149,8 +149,9 @@ def _dispatch(dice, locks):
     from benchmarks.tasks import hold
     from django_leasequeue import Concurrency, Rate
 
-    keys = dict(dice.sample(sorted(LIMITS.items()), dice.choice([0, 1, 1, 1, 2])))
-    rates = dice.sample(sorted(RATES), dice.choice([0, 0, 0, 1, 1, 2]))
+    rates = dice.sample(sorted(RATES), dice.choices([0, 1, 2], [14, 4, 2])[0])
+    [count] = dice.choices([0, 1, 2], [6, 3, 1] if rates else [4, 15, 1])
+    keys = dict(dice.sample(sorted(LIMITS.items()), count))
     bound_task = hold.using(
         concurrency=[Concurrency(key, limit) for key, limit in keys.items()],
         rate=[Rate(key, *RATES[key]) for key in rates],

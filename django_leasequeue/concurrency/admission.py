@@ -1,12 +1,14 @@
 """Admission: which of the jobs that a claim has locked may start; the others wait."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Any
 
 from django.db.models import Case, Q, QuerySet, TextField, Value, When
 
 from django_leasequeue import db
-from django_leasequeue.concurrency import Limit, read_limits
+from django_leasequeue.concurrency import Limit, line_id, read_limits
 from django_leasequeue.concurrency.lines import Lines, report_freed
 from django_leasequeue.concurrency.slots import (
     INDEX,
@@ -64,9 +66,17 @@ class Admission:
 
     `rows`: the whole job table. `marking`: whether jobs without a free slot are marked to wait,
     and jobs that come before the locked ones are woken. Else other jobs stay as they are.
+
+    `busy`: for a claim among limited jobs, the limits that it has found locked so far, by the ids
+    of their lines; more are added. Such a claim ends its transaction as soon as it finds one. Else
+    claims would each hold a part of what the jobs need, and none could start any.
     """
 
-    def __init__(self, rows: QuerySet[Any], marking: bool = True) -> None:
+    def __init__(
+        self, rows: QuerySet[Any], marking: bool = True, busy: set[int] | None = None
+    ) -> None:
+        self._is_patient, self._busy = busy is None, set() if busy is None else busy
+        self._busy_before = len(self._busy)
         self._rows, self._marking = rows, marking
         # By key, what this claim has locked.
         self._locked: dict[str, _KeySlots] = {}
@@ -84,6 +94,15 @@ class Admission:
         """Whether any job had a key."""
         return bool(self._locked or self._full)
 
+    @property
+    def gives_way(self) -> bool:
+        """Whether the transaction is to end now, so that another claim gets what it has locked."""
+        return len(self._busy) > self._busy_before
+
+    def steps_of(self, steps: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+        """Yield the steps of the claim until it gives way."""
+        return takewhile(lambda _: not self.gives_way, steps)
+
     def admit(
         self, found: list[db.ClaimedRow], most: int
     ) -> tuple[list[db.ClaimedRow], bool]:
@@ -96,10 +115,17 @@ class Admission:
             for job in found
             if job.limits is not None and (own := read_limits(read_json(job.limits)))
         }
+        passed_before = len(self._passed)
+        if self._busy:
+            passed = {
+                job.id for job in found if self._needs_busy(job, limits.get(job.id, []))
+            }
+            self._passed |= passed
+            found = [job for job in found if job.id not in passed]
+            limits = {pk: own for pk, own in limits.items() if pk not in passed}
         keys = {job.concurrency_key for job in found if job.concurrency_key is not None}
         keys |= {one.key for own in limits.values() for one in own if one.per is None}
         self._lock_slots(keys)
-        passed_before = len(self._passed)
         others = [job for job in found if job.id not in limits]
         admitted, again = self._admit_by_key(others, most)
         if limits:
@@ -110,9 +136,16 @@ class Admission:
             )
             # A start has the same time in the job's row as in the window that counts it.
             admitted = [job._replace(claimed_at=lines.now) for job in admitted]
-            again |= self.moved_lines
+            again |= lines.has_moved
         self._store_holders()
-        return admitted, self._marking and (again or len(self._passed) > passed_before)
+        again |= len(self._passed) > passed_before
+        return admitted, again and self._marking and not self.gives_way
+
+    def _needs_busy(self, job: db.ClaimedRow, limits: list[Limit]) -> bool:
+        """Whether the job has a limit that another claim has locked."""
+        if job.concurrency_key and line_id(job.concurrency_key) in self._busy:
+            return True
+        return any(limit.line in self._busy for limit in limits)
 
     def _admit_limited(
         self,
@@ -127,7 +160,9 @@ class Admission:
             for pk, own in limits.items()
             if all(one.key in self._locked for one in own if one.per is None)
         }
-        lines.lock_for(with_slots)
+        busy = lines.lock_for(with_slots)
+        if not self._is_patient:
+            self._busy |= busy
         admitted: list[db.ClaimedRow] = []
         for job in found:
             own, has_room = limits[job.id], len(admitted) < most
@@ -140,13 +175,13 @@ class Admission:
             obstacle = lines.obstacle(job, own, in_order=self._marking)
             if obstacle is not None and self._marking:
                 lines.wait(job, own, obstacle)
-                self.moved_lines = True
             elif obstacle is None and has_room:
                 lines.start(job, own)
                 for key in keys:
                     self._locked[key.key].give_to(job)
                 admitted.append(job)
-        self.moved_lines |= lines.store()
+        lines.store()
+        self.moved_lines |= lines.has_moved
         self._awaited |= lines.awaited_keys
         return admitted
 
@@ -221,6 +256,9 @@ class Admission:
             known = slots.filter(key__in=sorted(left)).values_list("key", flat=True)
             if absent := left - set(known):
                 raise MissingSlots(absent)
+            if not self._is_patient:
+                self._busy.update(map(line_id, left))
+                break
         if not held:
             return
         stored = [holders for holders, _ in held.values()]

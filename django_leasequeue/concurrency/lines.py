@@ -97,6 +97,10 @@ class Lines:
         self._left: list[int] = []
         self._joined: list[Any] = []
         self._waiting: list[int] = []
+        # The lines that it has to advance: those that have changed, or whose time has come.
+        self._changed: set[int] = set()
+        #: Whether jobs were put into lines or woken.
+        self.has_moved = False
         #: By concurrency key for which jobs still wait, how many of its slots were in use.
         self.awaited_keys: dict[str, int] = {}
 
@@ -105,31 +109,32 @@ class Lines:
         """The database's time once the lines were locked: that of the starts."""
         return to_datetime(self._now)
 
-    def lock_for(self, limits: dict[int, list[Limit]]) -> None:
-        """Lock the lines of these jobs that no other claim has locked. Raises MissingLines."""
-        left = {limit.line: limit for own in limits.values() for limit in own}
-        table, found = lines_of(self._rows), []
-        for _ in slots.attempts():
-            for row in db.lock_available(db.with_ids(table, left).order_by("pk")):
-                found.append(row)
-                del left[row.pk]
-            if not left:
-                break
-            known = db.with_ids(table, left).values_list("pk", flat=True)
-            if absent := left.keys() - set(known):
-                raise MissingLines([left[pk] for pk in absent])
-        self.take(found)
+    def lock_for(self, limits: dict[int, list[Limit]]) -> set[int]:
+        """Lock the lines of these jobs; return those that another claim has locked.
+
+        Raises MissingLines.
+        """
+        needed = {limit.line: limit for own in limits.values() for limit in own}
+        table = lines_of(self._rows)
+        self.take(db.lock_available(db.with_ids(table, needed).order_by("pk")))
+        if busy := needed.keys() - self._locked.keys():
+            known = db.with_ids(table, busy).values_list("pk", flat=True)
+            if absent := busy - set(known):
+                raise MissingLines([needed[pk] for pk in absent])
         self._batch = len(limits)
         if any(line.has_jobs for line in self._locked.values()):
             places = self._places.filter(job__in=list(limits))
             for pk, job, line in places.values_list("pk", "job", "line"):
                 self._own[job][line] = pk
+        return busy
 
     def take(self, locked: Iterable[Any]) -> None:
         """Take these rows of WaitingLine, which the transaction has locked, and read the clock."""
         # Read under the locks, so that the starts of a line are in the order of their times.
         self._now = to_micros(db.database_now(self._rows.db))
         for row in locked:
+            if row.wake_at is not None and row.wake_at <= self.now:
+                self._changed.add(row.pk)
             window = None if row.per is None else Window(row.starts, row.per, self._now)
             has_jobs, used_at = row.wake_at is not None, to_micros(row.used_at)
             self._locked[row.pk] = _Line(
@@ -167,6 +172,7 @@ class Lines:
         for limit in limits:
             line = self._locked[limit.line]
             self._leave(line, job)
+            self._changed.add(line.pk)
             line.used_at = self._now
             if line.window is not None:
                 line.window.add_start()
@@ -174,6 +180,7 @@ class Lines:
     def wait(self, job: db.ClaimedRow, limits: list[Limit], obstacle: Limit) -> None:
         """Put the job into the line of its obstacle."""
         self._waiting.append(job.id)
+        self.has_moved = True
         needed = {limit.line for limit in limits}
         rank, due, _ = self._order(job.priority, job.run_at, job.id)
         for limit in limits:
@@ -197,21 +204,25 @@ class Lines:
                 awaits=obstacle.line,
             )
             self._joined.append(place)
+            self._changed.add(line.pk)
 
-    def store(self) -> bool:
-        """Write what was decided and advance the lines; return whether any job was woken."""
+    def store(self) -> None:
+        """Write what was decided and advance the lines."""
         self._drop(self._left)
         self._places.bulk_create(self._joined, batch_size=FRONT)
         if self._waiting:
             waiting = db.with_ids(self._rows, self._waiting, status=Status.PENDING)
             waiting.update(blocked=AWAITS_TURN)
-        woken = False
         for line in self._locked.values():
+            # A run that has just freed a slot may have found the line of its key locked.
+            may_have_room = line.has_jobs and line.window is None
+            if line.pk not in self._changed and not may_have_room:
+                continue
             times = []
             for front, queue in self._fronts(line) if line.has_jobs else ():
                 wake_at, any_woken = self._advance(line, front, queue)
                 times.append(wake_at)
-                woken |= any_woken
+                self.has_moved |= any_woken
             if times and line.window is None:
                 self.awaited_keys[line.key] = self._slots_in_use(line.key)
             kept = round((line.per or 0) * SECOND) + _KEPT
@@ -222,7 +233,6 @@ class Lines:
                 used_at=to_datetime(line.used_at),
                 kept_until=to_datetime(line.used_at + kept),
             )
-        return woken
 
     def _advance(
         self, line: _Line, front: list[_Place], queue: str
@@ -231,7 +241,7 @@ class Lines:
         room = self._room_for(line, [place.limit for place in front])
         # Where jobs have left for other lines, the next ones probably will. More of them try at
         # once, so that a job behind thousands of these soon comes to the front.
-        called = front[: room + 4 * line.moved] if room else []
+        called = front[: room + 2 * line.moved] if room else []
         asleep, outdated = self._check(line, front[: len(called) + 1], queue)
         if outdated:
             asleep, outdated = self._check(line, front, queue)
@@ -311,6 +321,8 @@ class Lines:
         while found := self._read(line, FRONT, queue__gt=queue):
             queue = found[0][0]
             yield [place for name, place in found if name == queue], queue
+            if len(found) < FRONT and found[-1][0] == queue:
+                return
 
     def _read(self, line: _Line, most: int, **queues: str) -> list[tuple[str, _Place]]:
         places = self._places.filter(line=line.pk, **queues)
@@ -324,6 +336,7 @@ class Lines:
         pk = self._own[job.id].pop(line.pk, None)
         if pk is not None:
             self._left.append(pk)
+            self._changed.add(line.pk)
             line.fronts.get(job.queue, {}).pop(job.id, None)
         return pk is not None
 

@@ -278,7 +278,7 @@ def claim(
 def claim_chosen(
     rows: QuerySet[Any],
     limit: int,
-    steps: Sequence[Mapping[str, Any]],
+    steps: Iterable[Mapping[str, Any]],
     admit: Admit,
     *,
     unwritable: Iterable[int] = (),

@@ -270,12 +270,18 @@ def _take_chosen(
     at_once: int | None = None,
 ) -> tuple[list[db.ClaimedRow], Admission]:
     """Take jobs that no limit holds back; return them, and the admission that has decided."""
+    busy = set[int]() if any(step.get("limited") for step in steps) else None
     while True:
-        admission = Admission(rows, marking)
+        admission = Admission(rows, marking, busy)
         admit = admission.admit
         try:
             found = db.claim_chosen(
-                rows, limit, steps, admit, unwritable=unwritable, at_once=at_once
+                rows,
+                limit,
+                admission.steps_of(steps),
+                admit,
+                unwritable=unwritable,
+                at_once=at_once,
             )
         except MissingSlots as error:
             slots.make_rows(rows, error.keys)
@@ -283,7 +289,9 @@ def _take_chosen(
             lines.make_lines(rows, error.limits)
         else:
             admission.wake_if_freed()
-            return found, admission
+            # After it has given way, it looks for jobs that need none of the busy limits.
+            if found or not admission.gives_way:
+                return found, admission
 
 
 def _jobs(

@@ -9,8 +9,9 @@ from django.db import connection
 from django_leasequeue import Rate
 from django_leasequeue.concurrency import lines
 from django_leasequeue.concurrency.admission import Admission
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, WaitingLine
 from django_leasequeue.outcomes import Succeeded
+from tests.callers import caller
 from tests.helpers import eventually, in_thread, paused, together
 from tests.job_rows import claim, ids
 from tests.tasks import add
@@ -90,6 +91,24 @@ def test_a_slot_that_is_freed_while_a_job_joins_the_line(monkeypatch):
         pause.resume()
         assert other.result() == []
     assert ids(claim()) == [waiting]
+
+
+@with_row_locks
+def test_a_claim_that_gets_a_part_of_a_job_s_limits_lets_go_of_it():
+    rate = Rate("k", 9, per=3600)
+    dispatch(rate=rate, concurrency="c")
+    settle(*claim())
+    dispatch(rate=rate, concurrency="c", priority=1)
+    plain = dispatch()
+    with caller() as frozen:
+        frozen.begin()
+        frozen.do(lambda: list(WaitingLine.objects.select_for_update()))
+        with paused(Admission, "wake_if_freed") as pause, in_thread(claim) as other:
+            # Its first transaction has ended before it went on to other jobs.
+            pause.wait()
+            assert not Job.objects.running().exists()
+            pause.resume()
+            assert ids(other.result()) == [plain]
 
 
 def test_a_claim_that_fails_before_its_commit_has_used_no_start(monkeypatch):

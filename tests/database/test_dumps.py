@@ -8,7 +8,16 @@ from django.core.management import call_command
 from django.db import connection
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.models import Duty, GroupWait, Queue, Slots, Step, Tally
+from django_leasequeue.models import (
+    Duty,
+    GroupWait,
+    Queue,
+    Slots,
+    Step,
+    Tally,
+    WaitingJob,
+    WaitingLine,
+)
 from django_leasequeue.models.job import Expiry
 from django_leasequeue.models.schedule import Declaration
 from tests.factories import JobFactory, make_worker
@@ -35,6 +44,10 @@ def make_rows():
     Expiry.objects.create(job_id=job.pk, check_at=now)
     Duty.objects.create(name="d", held_until=now, due_at=now)
     Declaration.objects.create(digest="d", seen_at=now, fingerprints="a b")
+    WaitingLine.objects.create(
+        pk=2**62 + 1, starts=[[1, 2]], used_at=now, kept_until=now
+    )
+    WaitingJob.objects.create(line=1, job=job.pk, rank=0, due=1, limit=1, awaits=1)
     Tally.objects.create(minute=now)
     Queue.objects.pause("mail", by="ann")
     make_worker()
