@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, fields
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from django.db.models import Case, F, OuterRef, QuerySet, Subquery, Value, When
+from django.db.models import OuterRef, QuerySet, Subquery
 
 from django_leasequeue import db
 from django_leasequeue.fields import NOW
@@ -411,12 +411,19 @@ def schedules(using: str) -> tuple[list[ScheduleFigures], int]:
     unless some are left out.
     """
     rows: QuerySet[Schedule] = QuerySet(Schedule, using=using)
-    is_bad = Case(When(problem="", then=Value(1)), default=Value(0))
-    rows = rows.order_by(is_bad, F("next_tick").asc(nulls_last=True), "name")
-    narrow = rows.defer("args", "kwargs", "options", "former")
-    read = list(scheduled.read(narrow)[: MOST_SCHEDULES + 1])
-    found = sorted(map(_schedule_figures, read[:MOST_SCHEDULES]), key=_place)
-    return found, 0 if len(read) == len(found) else rows.count() - len(found)
+    narrow = scheduled.read(rows.defer("args", "kwargs", "options", "former"))
+    # Any order would make the database sort the whole table.
+    read = list(narrow.order_by()[: MOST_SCHEDULES + 1])
+    left_out = 0
+    if len(read) > MOST_SCHEDULES:
+        # A broken schedule stays at the tick that failed, so it is among the first.
+        ticking = narrow.filter(next_tick__isnull=False).order_by("next_tick")
+        with db.force_index(rows, "leasequeue_next_tick"):
+            first = {row.pk: row for row in ticking[:MOST_SCHEDULES]}
+        others = [row for row in read if row.pk not in first]
+        read = [*first.values(), *others][:MOST_SCHEDULES]
+        left_out = max(0, rows.count() - MOST_SCHEDULES)
+    return sorted(map(_schedule_figures, read), key=_place), left_out
 
 
 def _schedule_figures(row: Any) -> ScheduleFigures:

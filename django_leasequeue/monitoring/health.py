@@ -116,16 +116,18 @@ def judged(found: Figures, limits: Limits) -> Health:
 def _cut(problems: Iterator[Problem]) -> list[Problem]:
     """Return the first problems of one kind, and one that stands for the others."""
     found = list(problems)
-    further = len(found) - MOST_TOLD
-    if further <= 0:
-        return found
+    further = sum(one.data.get("further", 1) for one in found[MOST_TOLD:])
+    return [*found[:MOST_TOLD], _further(found[0].kind, further)] if further else found
+
+
+def _further(kind: str, further: int) -> Problem:
+    """Return the problem that stands for so many others of its kind."""
     sentence = ngettext(
         "There is %(count)d more problem like the last one.",
         "There are %(count)d more problems like the last one.",
         further,
     )
-    last = Problem(found[0].kind, sentence % {"count": further}, {"further": further})
-    return [*found[:MOST_TOLD], last]
+    return Problem(kind, sentence % {"count": further}, {"further": further})
 
 
 def _problem(kind: str, sentence: str, data: dict[str, Any], **words: Any) -> Problem:
@@ -176,14 +178,15 @@ def _unattended(found: Figures, limits: Limits) -> Iterator[Problem]:
 
 
 def _late(found: Figures, limits: Limits) -> Iterator[Problem]:
-    """Schedules whose tick no worker has dealt with. One statement, by the index of the ticks."""
+    """Schedules whose tick no worker has dealt with. Beyond MOST_TOLD they are only counted."""
     most = limits.max_late
     if most is None or limits.queues:
         return
     rows = Schedule.objects.using(found.database)
     overdue = rows.filter(next_tick__lt=db.DatabaseNow(-most)).order_by("next_tick")
     columns = ("name", "problem", "next_tick", "read_at")
-    for name, problem, tick, now in scheduled.read(overdue).values_list(*columns):
+    first = list(scheduled.read(overdue).values_list(*columns)[:MOST_TOLD])
+    for name, problem, tick, now in first:
         late = (now - tick).total_seconds()
         sentence = _(
             "Schedule %(schedule)r: its tick is overdue for %(span)s, more than %(limit)s"
@@ -192,6 +195,8 @@ def _late(found: Figures, limits: Limits) -> Iterator[Problem]:
         words = {"span": span(late), "limit": span(most)}
         words["why"] = f": {problem}" if problem else "."
         yield _problem("schedule", f"{sentence}%(why)s", data, **words)
+    if len(first) == MOST_TOLD and (further := overdue.count() - MOST_TOLD) > 0:
+        yield _further("schedule", further)
 
 
 def _failing(found: Figures, limits: Limits) -> Iterator[Problem]:

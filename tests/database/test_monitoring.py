@@ -10,6 +10,7 @@ from django_leasequeue.monitoring import Limits, current, failures, figures, hea
 from tests.admin.pages import limit_figures
 from tests.factories import JobFactory, make_worker
 from tests.job_rows import statements
+from tests.scheduling import STEP, a_schedule
 
 
 def of(name):
@@ -157,6 +158,21 @@ def test_many_problems_of_a_kind(monkeypatch):
         {"further": 3},
     ]
     assert found.number == 5 and "3 more problems" in found.problems[-1].sentence
+
+
+def test_of_many_schedules_only_the_first_are_read(monkeypatch):
+    limit_figures(monkeypatch, MOST_TOLD=2, MOST_SCHEDULES=2)
+    a_schedule(name="ended", next_tick=None)
+    for hours in range(1, 6):
+        a_schedule(name=f"s{hours}", ago=hours * STEP)
+    with statements() as sent:
+        found, left_out = current.schedules("default")
+        *told, rest = health("default", Limits()).problems
+    assert ([one.name for one in found], left_out) == (["s5", "s4"], 4)
+    assert [one.data["schedule"] for one in told] == ["s5", "s4"]
+    assert rest.data == {"further": 3}
+    reads = [sql for sql in sent if "leasequeue_schedule" in sql]
+    assert all("LIMIT" in sql or "COUNT" in sql for sql in reads)
 
 
 def test_a_worker_of_this_host():
