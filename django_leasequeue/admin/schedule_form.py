@@ -59,8 +59,8 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
         required=False,
         initial=dict,
         help_text=_(
-            "Of its jobs: queue, priority, max_attempts, group, meta, dedup, concurrency, as in "
-            '{"queue": "mail", "priority": 10}.'
+            "Of its jobs: queue, priority, max_attempts, timeout, expires, group, meta, dedup, "
+            'concurrency, as in {"queue": "mail", "priority": 10}.'
         ),
     )
 

@@ -245,9 +245,9 @@ def release_columns(
 
 
 def not_started() -> dict[str, Any]:
-    """Return the column by which a job can still expire whose task was not called after its claim.
+    """Return the column for a job that was claimed, but whose task was not called.
 
-    It changes only if that claim was the job's first start.
+    If that was its first claim, `started_at` is emptied, so that the job can still expire.
     """
     first = When(expires_at__isnull=False, started_at=F("last_attempted_at"), then=None)
     return {

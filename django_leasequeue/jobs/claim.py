@@ -334,11 +334,7 @@ def _end_overdue(rows: QuerySet[Any], selection: QueueSelection) -> bool:
     past = rows.filter(status=Status.RUNNING, processing_until__lte=db.DatabaseNow())
     lost = past.filter(db.without_index(chosen, using=rows.db))
     lost = lost.order_by("processing_until", "id")
-    checks = rows.model._meta.apps.get_model("leasequeue", "Expiry").objects.using(
-        rows.db
-    )
-    due = checks.filter(check_at__lte=db.DatabaseNow()).order_by("check_at")
-    any_lost, any_due = db.which_have_rows(lost, due)
+    any_lost, any_due = db.which_have_rows(lost, expiry.due_checks(rows))
     if any_lost:
         parts = db.apart_if_refused(lost, partial(_recover, rows), _RECOVERED)
         slots.wake_waiting(rows, sum(parts, Counter()))

@@ -46,6 +46,11 @@ def checks_of(rows: QuerySet[Any]) -> QuerySet[Any]:
     return QuerySet(meta.apps.get_model(meta.app_label, "Expiry"), using=rows.db)
 
 
+def due_checks(rows: QuerySet[Any]) -> QuerySet[Any]:
+    """Return the rows of Expiry whose time has come, the oldest first."""
+    return checks_of(rows).filter(check_at__lte=db.DatabaseNow()).order_by("check_at")
+
+
 def plan_checks(rows: QuerySet[Any], times: dict[int, datetime | timedelta]) -> None:
     """Have workers check jobs at these times, by id. A timedelta counts from now."""
     checks = checks_of(rows)
@@ -84,9 +89,8 @@ def sweep(rows: QuerySet[Any]) -> bool:
 def _check_some(rows: QuerySet[Any]) -> int:
     """Make the first checks that are due, in one transaction; return how many."""
     checks = checks_of(rows)
-    due = checks.filter(check_at__lte=db.DatabaseNow()).order_by("check_at")
     # Found without a lock, then locked by primary key, as a dispatch locks them.
-    found = list(due.values_list("pk", flat=True)[:ROWS])
+    found = list(due_checks(rows).values_list("pk", flat=True)[:ROWS])
     with db.write_transaction(rows):
         mine = db.with_ids(checks, found).order_by("pk")
         ids = db.lock_available(mine.values_list("pk", flat=True))

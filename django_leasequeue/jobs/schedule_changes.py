@@ -16,14 +16,11 @@ from django.db.models import QuerySet
 
 from django_leasequeue import clock, db
 from django_leasequeue.jobs import scheduled
+from django_leasequeue.jobs.actions import RERUN_FOR, batches
 from django_leasequeue.jobs.queues import fitting
 
 # What defines a schedule, its `origin`: a task's declaration, the admin's form, or put().
 CODE, ADMIN, RUNTIME = "code", "admin", "runtime"
-# Seconds for which a change is repeated after transient errors.
-RERUN_FOR = 10.0
-# Schedules that one statement resumes or removes.
-BATCH = 500
 # If one of these columns changes, the schedule's ticks count from that moment.
 _TIMING = {"kind", "expression", "tz", "starts_at", "ends_at", "enabled", "paused_at"}
 # Raises an error if the caller may not change these locked schedules.
@@ -137,7 +134,7 @@ def pause(rows: QuerySet[Any], ids: list[int], by: str) -> int:
 def resume(rows: QuerySet[Any], ids: list[int]) -> int:
     """Resume these schedules from now on, a batch at a time; return how many were paused."""
     resumed, took = 0, 0.0
-    for batch in _batches(ids):
+    for batch in batches(ids):
         if took and not db.has_row_locks(rows) and not db.keeps_others_out(rows.db):
             time.sleep(took)  # SQLite's other writers poll for the lock
         began = clock.now()
@@ -156,14 +153,10 @@ def remove(rows: QuerySet[Any], ids: list[int], guard: Guard) -> int:
 def _remove(rows: QuerySet[Any], ids: list[int], guard: Guard) -> int:
     removed = 0
     with write_transaction(rows):
-        for batch in _batches(ids):
+        for batch in batches(ids):
             locked = db.lock_rows(db.with_ids(rows, batch))
             guard(locked)
             with db.force_index(rows):
                 db.with_ids(rows, batch).delete()
             removed += len(locked)
     return removed
-
-
-def _batches(ids: list[int]) -> list[list[int]]:
-    return [ids[start : start + BATCH] for start in range(0, len(ids), BATCH)]

@@ -9,7 +9,7 @@ from copy import deepcopy
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from django.db import Error, IntegrityError, transaction
+from django.db import Error, IntegrityError, router, transaction
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import clock, db, signals
@@ -209,7 +209,8 @@ class BatchResult(NamedTuple):
     done: dict[int, TickResult]
     # Unchanged, since their rows ask for what can't be done.
     broken: dict[int, Exception]
-    # Unchanged, and left to make_due_jobs(): they have several ticks to run, or share a dedup id.
+    # Unchanged, and left to make_due_jobs(): they have several ticks to run, share a dedup id, or
+    # would have to wait for its holder.
     left: list[int]
 
 
@@ -256,11 +257,31 @@ def _make_batch(
                 result.left.append(one.pk)
             else:
                 planned[wanted.key or one.pk] = (one, last, wanted)
+        for key in _lock_holders(jobs, [plan[-1] for plan in planned.values()]):
+            result.left.append(planned.pop(key)[0].pk)
         stored = dispatch.dispatch_many(jobs, [plan[-1] for plan in planned.values()])
         for (one, tick, wanted), answer in zip(planned.values(), stored, strict=True):
             record(one, tick, *_job_and_reason(wanted, *answer))
         db.update_each(rows, changes)
     return result
+
+
+def _lock_holders(jobs: QuerySet[Any], wanted: list[PreparedJob]) -> list[dispatch.Key]:
+    """Lock the holders that these dispatches need; return the dedup ids of those that are busy.
+
+    A batch must not wait for one job, since no other worker can take its schedules meanwhile.
+    """
+    if not db.has_row_locks(jobs):
+        return []
+    places = dispatch.positions_by_id(wanted)
+    needed = {
+        holder.pk: key
+        for key, holder in dispatch.find(jobs, places, hidden=False).items()
+        if dispatch.needs_lock(holder, [wanted[at] for at in places[key]], inside=True)
+    }
+    holders = db.with_ids(jobs, needed).order_by("pk")
+    locked = db.lock_available(holders.values_list("pk", flat=True))
+    return [key for pk, key in needed.items() if pk not in locked]
 
 
 # Runs by hand
@@ -318,9 +339,17 @@ def _run_now(
 # The job that a schedule makes: what its row asks for, checked, and stored
 
 
-def check(schedule: Any) -> None:
-    """Raise the error that would keep a schedule from making jobs; see prepared_job()."""
-    prepared_job(schedule, schedule.args, schedule.kwargs, None, {})
+def check(schedule: Any, using: str | None = None) -> None:
+    """Raise the error that would keep a schedule from making jobs; see prepared_job().
+
+    `using`: its database, by default the one that schedules are written to.
+    """
+    wanted = prepared_job(schedule, schedule.args, schedule.kwargs, None, {})
+    if wanted.sqlite_problem:
+        model = type(schedule)
+        rows = QuerySet[Any](model, using=using or router.db_for_write(model))
+        if not db.has_row_locks(rows):
+            raise ValueError(wanted.sqlite_problem)
 
 
 def prepared_job(

@@ -90,7 +90,7 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
         if kwargs is not None:
             options["kwargs"] = kwargs
         columns = replace(when, **options).columns(registry.resolve(task).name)
-        scheduled.check(Schedule(name=name, **columns))
+        scheduled.check(Schedule(name=name, **columns), rows.db)
         if name in _declared_here():
             raise _declared_error(name)
         with db.saying_what_to_migrate(rows):

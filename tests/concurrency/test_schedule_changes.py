@@ -8,6 +8,7 @@ from django_leasequeue.jobs import dispatch, scheduled
 from django_leasequeue.models import Job, Schedule
 from tests.callers import caller
 from tests.helpers import DEADLINE, paused
+from tests.job_rows import locked
 from tests.scheduling import HALF, STEP, a_schedule, nth, put
 
 HAS_ROW_LOCKS = connection.vendor != "sqlite"
@@ -90,3 +91,13 @@ def test_batches_that_overlap_make_one_job_of_each_tick():
         assert list(first.result(DEADLINE).done) == [a.pk, b.pk]
         assert list(second.result(DEADLINE).done) == [c.pk]
     assert sorted(Job.objects.values_list("schedule", flat=True)) == ["a", "b", "c"]
+
+
+@pytest.mark.skipif(not HAS_ROW_LOCKS, reason="one lock for the whole file")
+def test_a_locked_job_does_not_hold_up_the_other_schedules_of_a_batch():
+    held, free = (a_schedule(name=name, ago=STEP + HALF) for name in "ab")
+    [(job, _)] = Schedule.objects.filter(pk=held.pk).run_now()
+    with locked([job]):
+        result = batch(held, free)
+    assert result.left == [held.pk]
+    assert len(result.done[free.pk].jobs) == 1

@@ -10,6 +10,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
 from tests.job_rows import claim, temporary_task
+from tests.scheduling import put
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db
@@ -63,7 +64,10 @@ def test_an_atomic_task_needs_a_limit_on_sqlite(settings, given):
         assert task.using(timeout=269).dispatch().added
         if connection.vendor != "sqlite":
             assert task.using(**given).dispatch().added
+            put(task=task, args=[], **given)
             return
+        with pytest.raises(ValueError, match="timeout below 270"):
+            put(task=task, args=[], **given)
         with pytest.raises(ValueError, match="timeout below 270"):
             task.using(**given).dispatch()
         with pytest.raises(ValueError, match="timeout below 270"):
