@@ -45,11 +45,11 @@ from django_leasequeue.db.transactions import bounded_transaction
 # Seconds to wait for a lock on a row's index entries and on rows of other models that point at it.
 # A row for which that is not enough is left.
 _BRIEFLY = 1
-Keep = Callable[[list[int]], set[int]] | None
+Keep = Callable[[list[int]], set[int]]
 
 
 def remove(
-    rows: QuerySet[Any], ids: list[int], condition: Q, seconds: float, keep: Keep = None
+    rows: QuerySet[Any], ids: list[int], condition: Q, seconds: float, keep: Keep
 ) -> set[int]:
     """Delete those rows of these ids that meet the condition; return their ids.
 
@@ -58,7 +58,7 @@ def remove(
     says, and signals are sent if they have receivers, as QuerySet.delete() does it. After a
     deadlock and the like, a transaction runs again, for `seconds` at the most.
 
-    `keep`: called with the ids of the rows once they are locked; returns those that have to stay.
+    `keep`: called with the ids of the locked rows; returns those that followers still need.
     """
     try:
         step = partial(_remove, rows, ids, condition, keep)
@@ -90,12 +90,19 @@ def _remove(rows: QuerySet[Any], ids: list[int], condition: Q, keep: Keep) -> se
         met = rows.filter(without_index(condition, using=rows.db))
         found = met.filter(pk__in=ids).order_by("pk")
         free = lock_available(found.values_list("pk", flat=True))
-        if free and keep is not None:
-            free = sorted(set(free) - keep(free))
+        if not free:
+            return set()
+        by_django = others_see_deletes(rows.model)
+        # Most batches have neither followers nor predecessors, and need no statement about them.
+        plain = without_dependencies(met.filter(pk__in=free))
+        if not by_django and delete(plain) == len(free):
+            delete_leftovers(rows, free, but="Dependency")
+            return set(free)
+        free = sorted(set(free) - keep(free))
         going = met.filter(pk__in=free)
         if not free:
             return set()
-        if others_see_deletes(rows.model):
+        if by_django:
             _delete_as_django_does(going)
             return set(free)
         delete(going)

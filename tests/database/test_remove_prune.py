@@ -294,7 +294,8 @@ def test_every_delete_asks_again_whether_the_job_has_ended():
         assert prune() == {"succeeded": 1}
     # Then its steps and what it waited for.
     delete, *others = [sql for sql in seen if sql.startswith("DELETE")]
-    assert len(others) == 3
+    assert len(others) == 2
+    assert [sql for sql in seen if "leasequeue_dependency" in sql] == [delete]
     assert "status" in delete and "dedup_until" in delete
 
 
