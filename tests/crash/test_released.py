@@ -140,7 +140,7 @@ def test_the_old_version_reads_a_job_that_has_cancelled_itself(start):
 LIMITED = """
 call_command("migrate", verbosity=0)
 from uuid import uuid4
-from django_leasequeue import Rate
+from django_leasequeue import Group, Rate
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
@@ -151,7 +151,9 @@ new, lost, released, ended, cancelled = (limited.dispatch(path, word).job for wo
 Job.objects.settle([(run, Succeeded("1"))])
 Job.objects.filter(pk=lost.pk).update(processing_until=DatabaseNow(-1))
 cancelled.cancel()
-tasks.note.using(group="g").dispatch(path, "plain")
+plain = tasks.note.using(group="g").dispatch(path, "plain")
+follower = tasks.note.using(after=plain, concurrency="c").dispatch(path, "follower")
+limited.using(after=[follower, Group("g")]).dispatch(path, "last")
 limited.using(after_group="g").dispatch(path, "after")
 """
 MAKE_PENDING = """
@@ -161,19 +163,19 @@ assert len(Job.objects.all().retry().retried) == 2
 call_command("runjobs", "--drain", "--in-process")
 assert len(Job.objects.all().force_release().released) == 1
 call_command("runjobs", "--drain", "--in-process")
-assert not Job.objects.filter(group_wait__isnull=False)
-assert len([job.why() for job in Job.objects.pending()]) == 6
+assert Job.objects.filter(group_wait__isnull=False).count() == 2  # the followers
+assert len([job.why() for job in Job.objects.pending()]) == 8
 assert db.lanes(Job._meta.db_table, "default") == []  # so its workers sleep
 """
 
 
-def test_old_workers_leave_limited_jobs_alone_however_they_became_pending(
+def test_old_workers_start_neither_limited_jobs_nor_followers(
     start, tmp_path
 ):
     finished(start("new", script=LIMITED))
     finished(start("old", script=MAKE_PENDING))
     finished(start("new", "runjobs", "--drain", "--in-process"))
-    words = ("new", "lost", "released", "ended", "cancelled", "after")
+    words = ("new", "lost", "released", "ended", "cancelled", "after", "follower", "last")
     runs = (tmp_path / "log").read_text().splitlines()
     assert sorted(runs) == sorted(["plain old", *(f"{word} new" for word in words)])
 
