@@ -1,8 +1,9 @@
 """Start followers whose predecessors have succeeded, and cancel those of one that has not.
 
-This is a part of the look in groups.py, and safe for the same reason: a process looks after its
-commit. It checks the followers of the jobs that it has ended, so a look does not cost more when
-more followers wait. Workers also sweep over all waiting followers, for ends that no look followed.
+groups.start() calls this once a process has committed outcomes. Of two processes that end
+predecessors at the same time, the one that checks later sees both. A process checks only the
+followers of the jobs that it has ended, so the cost does not grow with the number that wait.
+Workers also sweep over all waiting followers, in case a process died before its check.
 
 Nothing is counted down. Each decision is read from the predecessors' rows, so a crash loses none.
 """
@@ -168,7 +169,7 @@ def _statuses_of(rows: QuerySet[Any], groups: set[str]) -> dict[str, list[Any]]:
 
 
 def _decide(rows: QuerySet[Any], ids: list[int]) -> tuple[set[int], set[int], set[int]]:
-    """End the waits that are over; return the followers that start, are cancelled, are locked."""
+    """End the waits that are over. Return the followers: started, cancelled, to check again."""
     waits = dependencies.waits(rows)
     listed = waits.filter(pk__in=ids, group=FOLLOWERS).values_list("pk", flat=True)
     waiting = set(listed)
@@ -186,8 +187,12 @@ def _decide(rows: QuerySet[Any], ids: list[int]) -> tuple[set[int], set[int], se
     failures = _describe_failures(rows, progress)
     rounds = {pk: number for pk, number, *_ in jobs}
     started, cancelled, done = set[int](), set[int](), over - rounds.keys()
+    links = _links_after(rows, set(failures))
+    for pk, predecessor in links.items():
+        failures[pk] = {**failures[predecessor], "predecessor": predecessor}
+    over |= links.keys()
     with db.write_transaction(rows):
-        write = partial(_end_waits, rows, rounds, failures)
+        write = partial(_end_waits, rows, rounds, failures, links)
         for locked, changed in db.apart_if_refused(db.with_ids(rows, over), write):
             done |= locked
             started |= changed - failures.keys()
@@ -197,17 +202,40 @@ def _decide(rows: QuerySet[Any], ids: list[int]) -> tuple[set[int], set[int], se
     return started, cancelled, over - done
 
 
+def _links_after(rows: QuerySet[Any], failing: set[int]) -> dict[int, int]:
+    """Return {follower: predecessor} for the chains after these jobs, in order, up to one batch.
+
+    A long chain is then cancelled with one read for each link, instead of one transaction.
+    """
+    strict = dependencies.table(rows).filter(even_if_failed=False)
+    pairs = strict.values_list("job_id", "predecessor_id")
+    links: dict[int, int] = {}
+    stage = failing
+    while stage and (room := ROWS - len(failing) - len(links)) > 0:
+        found = dict(pairs.filter(predecessor_id__in=stage)[:room])
+        stage = {pk for pk in found if pk not in failing and pk not in links}
+        links |= {pk: found[pk] for pk in stage}
+    return links
+
+
 def _end_waits(
     rows: QuerySet[Any],
     rounds: dict[int, int],
     failures: dict[int, dict[str, Any]],
+    links: dict[int, int],
     followers: QuerySet[Any],
 ) -> tuple[set[int], set[int]]:
     """Start or cancel these followers; return those that wait no more, and those changed here."""
     columns = followers.order_by("pk").values_list("pk", "round", "blocked", NOW)
+    locked = db.lock_available(columns)
+    still_blocked = {pk for pk, _, blocked, _ in locked if blocked == AWAITS_JOBS}
     # A follower in another round was retried since its predecessors were read.
-    locked = [row for row in db.lock_available(columns) if row[1] == rounds.get(row[0])]
-    waiting = {pk for pk, _, blocked, _ in locked if blocked == AWAITS_JOBS}
+    over = {pk for pk, number, *_ in locked if number == rounds.get(pk)} - links.keys()
+    for pk, predecessor in links.items():
+        # A link is cancelled only together with its predecessor.
+        if predecessor in over and {pk, predecessor} <= still_blocked:
+            over.add(pk)
+    waiting = over & still_blocked
     guard = {"status": Status.PENDING, "blocked": AWAITS_JOBS}
     if ready := waiting - failures.keys():
         event = changes.event(changes.UNBLOCKED, locked[0][-1])
@@ -215,7 +243,7 @@ def _end_waits(
     if facts := {pk: failures[pk] for pk in waiting - ready}:
         events = changes.events_by_user(changes.CANCELLED, locked[0][-1], facts)
         db.with_ids(rows, facts, **guard).update(**changes.cancelled(), **events)
-    return {pk for pk, *_ in locked}, waiting
+    return over, waiting
 
 
 def _describe_failures(

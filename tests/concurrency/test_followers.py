@@ -76,11 +76,12 @@ def test_a_late_look_does_not_start_a_cancelled_follower():
 
 def test_a_late_look_does_not_cancel_a_retried_follower():
     job = follow(first := JobFactory())
+    last = follow(job)
     Job.objects.settle([(*claim(), Failed({"message": "as asked"}))])
     with held_at(followers, "_describe_failures", lambda: look(first.pk)):
         look(first.pk)
         Job.objects.all().retry()
-    assert row(job)["blocked"] == AWAITS_JOBS
+    assert row(job)["blocked"] == row(last)["blocked"] == AWAITS_JOBS
     settle(*claim())
     assert look(first.pk) == 1
 

@@ -152,12 +152,20 @@ def test_a_whole_chain_is_cancelled_and_names_the_first_job(verb, status):
     assert ids(claim()) == [cleanup.pk]
 
 
+def test_a_chain_is_cancelled_with_few_statements_for_each_link():
+    first, *_ = links(20)
+    with statements() as seen:
+        first.cancel()
+    assert not Job.objects.pending().exists()
+    assert len(seen) < 3 * 20
+
+
 def test_a_worker_goes_on_where_a_look_ran_out_of_time(monkeypatch):
     monkeypatch.setattr(followers, "ROWS", 2)
     monkeypatch.setattr(groups, "CALLER_SECONDS", 0)
     for name in "_FOLLOWER_SECONDS", "_PAUSE", "_GROUP_PAUSE_FACTOR":
         monkeypatch.setattr(background, name, 0)
-    others, (first, *_, last) = links(5), links(5)
+    others, (first, *_, last) = links(5), links(9)
     first.cancel()
     checker = background.GroupChecker("default")
     checker.look()
