@@ -227,7 +227,7 @@ class Lines:
                 self.awaited_keys[line.key] = self._slots_in_use(line.key)
             kept = round((line.per or 0) * SECOND) + _KEPT
             db.with_ids(lines_of(self._rows), [line.pk]).update(
-                starts=line.window.starts if line.window else [],
+                starts=line.window.stored if line.window else [],
                 shared=sorted(line.shared),
                 wake_at=to_datetime(min(times)) if times else None,
                 used_at=to_datetime(line.used_at),

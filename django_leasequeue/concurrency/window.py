@@ -25,12 +25,14 @@ def to_datetime(micros: int) -> datetime:
 class Window:
     """The starts of the last `per` seconds before `now`.
 
-    `stored`: the `starts` of an earlier window: [time, number of starts], oldest first.
+    `stored`: that of an earlier window: [time, number of starts], oldest first.
     """
 
     def __init__(self, stored: Any, per: float, now: int) -> None:
         self._length, self._now = round(per * SECOND), now
         self.starts = [[at, count] for at, count in stored if at + self._length > now]
+        # What to store. Old starts go only with a new one, since the clock may be set back.
+        self.stored = stored
         self.used: int = sum(count for _, count in self.starts)
 
     def opens_at(self, limit: int) -> int:
@@ -56,3 +58,4 @@ class Window:
         if self.starts and self.starts[-1][0] // step == self._now // step:
             count += self.starts.pop()[1]
         self.starts.append([self._now, count])
+        self.stored = self.starts
