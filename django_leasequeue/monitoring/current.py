@@ -109,7 +109,8 @@ class Figures(AsDict):
     `more_queues`, `more_workers`: how many there are that `queues` and `workers` leave out;
     these workers are silent. `more_failures`: whether some tasks were not looked at for
     `failures`. `oldest_ready`: of each queue with a ready job, also of those left out, for how
-    many seconds the oldest has been due.
+    many seconds the oldest has been due. `need_workers`: these queues, and those in which a job
+    with a rate or several keys may have its turn.
 
     `takes_writes`: False of a database that is read-only, where no job can be claimed.
     """
@@ -124,6 +125,7 @@ class Figures(AsDict):
     more_workers: int = 0
     more_failures: bool = False
     oldest_ready: dict[str, float] = field(default_factory=dict)
+    need_workers: tuple[str, ...] = ()
 
     @property
     def failed(self) -> int:
@@ -139,6 +141,7 @@ class Figures(AsDict):
         """Return them as values of JSON."""
         values = AsDict.as_dict(self)
         del values["oldest_ready"]  # each queue has its own
+        del values["need_workers"]  # for the health check only
         return values
 
 
@@ -166,6 +169,7 @@ def figures(using: str, window: float = 3600.0, only: Collection[str] = ()) -> F
         more_workers=more_workers,
         more_failures=more_failures,
         oldest_ready=looked.oldest_ready,
+        need_workers=looked.need_workers,
     )
 
 
@@ -175,13 +179,13 @@ def figures(using: str, window: float = 3600.0, only: Collection[str] = ()) -> F
 class Looked(NamedTuple):
     """The queues that queues() found. `more`: how many others there are.
 
-    `oldest_ready`: of each queue with a ready job, listed or not, for how many seconds the
-    oldest has been due.
+    `oldest_ready`, `need_workers`: as in Figures.
     """
 
     queues: list[QueueFigures]
     more: int
     oldest_ready: dict[str, float]
+    need_workers: tuple[str, ...]
 
 
 def queues(using: str, takes: Any, only: Collection[str] = ()) -> Looked:
@@ -191,10 +195,14 @@ def queues(using: str, takes: Any, only: Collection[str] = ()) -> Looked:
     MOST_QUEUES. Eight statements.
     """
     rows = Job.objects.using(using).order_by()
-    lanes = db.lanes(rows, sorted(set(only)) or None)
+    lanes, line_due_in = db.lanes_and_lines(rows, sorted(set(only)) or None)
+    need_workers = {lane.queue for lane in lanes if lane.due_in <= 0}
     lanes = [lane for lane in lanes if not lane.limited]
     paused = {row.name: row for row in Queue.objects.using(using).paused().order_by()}
-    running, blocked = _running(rows), _blocked(rows)
+    running, (blocked, in_lines) = _running(rows), _blocked(rows)
+    if line_due_in is not None and line_due_in <= 0:
+        # Only workers wake the jobs in a line, so without one these never get into a lane.
+        need_workers |= in_lines - paused.keys()
     names = {lane.queue for lane in lanes}.union(paused, running, blocked)
     names = names.intersection(only) if only else names
     chosen = sorted(names) if only else sorted(names)[:MOST_QUEUES]
@@ -230,7 +238,7 @@ def queues(using: str, takes: Any, only: Collection[str] = ()) -> Looked:
         )
         for name in chosen
     ]
-    return Looked(found, len(names) - len(found), oldest)
+    return Looked(found, len(names) - len(found), oldest, tuple(sorted(need_workers)))
 
 
 def _pause_of(row: Queue | None) -> dict[str, Any]:
@@ -247,7 +255,8 @@ def _running(rows: QuerySet[Any]) -> Counter[str]:
         return Counter(running.values_list("queue", flat=True)[: MOST_COUNTED + 1])
 
 
-def _blocked(rows: QuerySet[Any]) -> Counter[str]:
+def _blocked(rows: QuerySet[Any]) -> tuple[Counter[str], set[str]]:
+    """Return the number of blocked jobs by queue, and the queues that have jobs in lines."""
     order = ("concurrency_key", "queue", "-priority", "run_at", "id")
     # The key's bound lets SQLite see a range in the index.
     for_slots = rows.filter(blocked=AWAITS_SLOT, concurrency_key__gt="")
@@ -259,7 +268,8 @@ def _blocked(rows: QuerySet[Any]) -> Counter[str]:
         status=Status.PENDING, limits__isnull=False, blocked__in=[LIMITED, AWAITS_TURN]
     ).order_by("blocked")
     with db.force_index(rows, "leasequeue_claim"):
-        found.update(limited.values_list("queue", flat=True)[: MOST_COUNTED + 1])
+        pairs = list(limited.values_list("queue", "blocked")[: MOST_COUNTED + 1])
+    found.update(queue for queue, _ in pairs)
     # No join: SQLite would go through the jobs and look for the wait of each.
     waiting = rows.filter(
         pk=OuterRef("job_id"), blocked__in=[*GROUP_WAITS, AWAITS_JOBS]
@@ -268,7 +278,8 @@ def _blocked(rows: QuerySet[Any]) -> Counter[str]:
     for_groups = waits.annotate(queue=Subquery(waiting.values("queue")))
     queues = for_groups.order_by("job_id").values_list("queue", flat=True)
     found.update(name for name in queues[: MOST_COUNTED + 1] if name is not None)
-    return Counter({name: min(n, MOST_COUNTED + 1) for name, n in found.items()})
+    counts = Counter({name: min(n, MOST_COUNTED + 1) for name, n in found.items()})
+    return counts, {queue for queue, blocked in pairs if blocked == AWAITS_TURN}
 
 
 def _ready(rows: QuerySet[Any], lanes: list[db.Lane]) -> dict[str, int]:

@@ -168,8 +168,9 @@ def _unattended(found: Figures, limits: Limits) -> Iterator[Problem]:
     if not limits.need_workers:
         return
     live = [worker for worker in found.workers if worker.is_live]
-    for queue, _age in _ready(found, limits):
-        if not any(worker.takes(queue) for worker in live):
+    for queue in found.need_workers:
+        is_judged = not limits.queues or queue in limits.queues
+        if is_judged and not any(worker.takes(queue) for worker in live):
             sentence = _(
                 "Queue %(queue)r has ready jobs, and no live worker takes it. "
                 "manage.py runjobs starts one."

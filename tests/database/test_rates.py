@@ -12,6 +12,7 @@ from django_leasequeue.exceptions import JobNotRunnable
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue, WaitingJob, WaitingLine
 from django_leasequeue.monitoring import current
+from django_leasequeue.monitoring.health import Limits, health
 from django_leasequeue.outcomes import Released, RetryLater, Snoozed, Succeeded
 from django_leasequeue.states import AWAITS_TURN, LIMITED
 from django_leasequeue.testing import moving_clock, run_jobs
@@ -108,6 +109,15 @@ def test_a_clock_that_is_set_back_allows_no_more(clock):
     assert started() == []
     clock.move(2 * HOUR)
     assert started() == made[1:]
+
+
+def test_starts_count_again_when_the_clock_is_set_back_before_the_next(clock):
+    dispatch(2)
+    claim()
+    clock.move(2 * HOUR)
+    assert started(queues="other") == []  # which advances the line
+    clock.ahead = timedelta(0)
+    assert started() == []
 
 
 AGAIN = {
@@ -324,6 +334,20 @@ def test_why_show_and_figures(clock):
         [queue] = current.queues("default", lambda name: 1).queues
         assert (queue.blocked, queue.ready, queue.oldest_ready) == (1, 0, None)
         claim(queues="other")
+
+
+def test_the_health_check_asks_for_a_worker_once_a_job_could_start(clock):
+    def problems():
+        return [one.kind for one in health("default", Limits()).problems]
+
+    dispatch(2)
+    assert problems() == ["workers"]
+    claim()
+    assert problems() == []
+    clock.move(HOUR + 1)
+    assert problems() == ["workers"]
+    Queue.objects.pause("default")
+    assert problems() == []
 
 
 def test_the_admin_shows_limits_and_the_wait(admin_client):
