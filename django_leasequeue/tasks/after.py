@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Sequence
+from graphlib import CycleError, TopologicalSorter
 from typing import Any
 
 from django.db.models import Model, QuerySet
@@ -55,6 +56,7 @@ def prepare_followers(
     for number, (spec, job) in enumerate(zip(specs, prepared, strict=True)):
         try:
             job.follows = _follows(spec, earlier, using)
+            _refuse_superseding(job, prepared)
         except (TypeError, ValueError) as error:
             if len(specs) > 1:
                 error.add_note(
@@ -62,6 +64,41 @@ def prepare_followers(
                 )
             raise
         earlier[id(spec)].append(Place(number))
+    if any(spec.group is not None for spec in specs):
+        _refuse_cycles(specs, prepared)
+
+
+def _refuse_superseding(job: PreparedJob, prepared: list[PreparedJob]) -> None:
+    """Raise ValueError if the job would cancel a predecessor of its own batch."""
+    if not job.supersedes or job.follows is None:
+        return
+    key = job.values["concurrency_key"]
+    places = [one for one in job.follows.predecessors if isinstance(one, Place)]
+    if any(prepared[one.number].values["concurrency_key"] == key for one in places):
+        raise ValueError(
+            f"This job would supersede a job that it follows: both have the key {key!r}. "
+            "Use supersedes=True only for the first job of a chain."
+        )
+
+
+def _refuse_cycles(specs: list[JobSpec], prepared: list[PreparedJob]) -> None:
+    """Raise ValueError if jobs of the batch wait for each other. Only groups make that possible."""
+    waits: TopologicalSorter[int | str | Place] = TopologicalSorter()
+    for number, (spec, job) in enumerate(zip(specs, prepared, strict=True)):
+        if spec.group is not None:
+            waits.add(spec.group, Place(number))
+        if job.after_group is not None:
+            waits.add(Place(number), job.after_group)
+        if job.follows is not None:
+            waits.add(Place(number), *job.follows.predecessors)
+    try:
+        waits.prepare()
+    except CycleError as error:
+        label = next(one for one in error.args[1] if isinstance(one, str))
+        raise ValueError(
+            f"These jobs would wait for each other, through group {label!r}. Give the jobs "
+            "that come after that group another label."
+        ) from None
 
 
 def _follows(

@@ -331,6 +331,24 @@ def test_wrong_options_store_nothing(options, error, message):
     assert not Job.objects.exists()
 
 
+@pytest.mark.parametrize(
+    "first, second, message",
+    [
+        ({"after": Group("g")}, {"group": "g"}, "each other, through group 'g'"),
+        ({"after_group": "g"}, {"group": "g"}, "each other, through group 'g'"),
+        (
+            {"concurrency": "k"},
+            {"concurrency": Concurrency("k", supersedes=True)},
+            "supersede",
+        ),
+    ],
+)
+@pytest.mark.django_db(transaction=False)
+def test_a_chain_that_could_never_run_is_refused(first, second, message):
+    with pytest.raises(ValueError, match=message):
+        dispatch(chain(add.using(**first).spec(1, 2), add.using(**second).spec(1, 2)))
+
+
 def test_wrong_groups_stages_and_databases():
     with pytest.raises(ValueError, match="label"):
         Group("")
