@@ -19,16 +19,19 @@ class Status(models.TextChoices):
     CANCELLED = "cancelled", _("Cancelled")
 
 
-# Values of the column `blocked` of a pending job: no slot of its concurrency key is free; the
-# group that it waits for is not done. 0 is neither.
-AWAITS_SLOT, AWAITS_GROUP = 1, 2
-# The jobs that it follows have not all succeeded yet.
+# Values of the column `blocked`, which says what a pending job waits for; 0 is nothing.
+# A free slot of its concurrency key.
+AWAITS_SLOT = 1
+# The end of the group that its `after_group` names.
+AWAITS_GROUP = 2
+# The jobs that its `after` names.
 AWAITS_JOBS = 3
-# A limited job, which has a rate or several concurrency keys, has LIMITED instead of 0, in every
-# status. Workers of release 0.1.0 don't know these limits, and claim only jobs with 0. AWAITS_TURN:
-# it waits in the line of one of its limits.
-LIMITED, AWAITS_TURN = 4, 5
-# Its own value for the wait for a group, since those workers would turn AWAITS_GROUP into 0.
+# Nothing. A limited job, which has a rate or several concurrency keys, has this instead of 0 in
+# every status: workers of release 0.1.0 don't know these limits, and claim only jobs with 0.
+LIMITED = 4
+# Its turn in the line of one of its limits.
+AWAITS_TURN = 5
+# As AWAITS_GROUP, for a limited job. Workers of release 0.1.0 would turn AWAITS_GROUP into 0.
 LIMITED_AWAITS_GROUP = 6
 GROUP_WAITS = (AWAITS_GROUP, LIMITED_AWAITS_GROUP)
 BLOCKED_VALUES = range(LIMITED_AWAITS_GROUP + 1)

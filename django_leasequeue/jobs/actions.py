@@ -151,7 +151,7 @@ DELETE = Action(
         "in_window": Told("their dedup windows last"),
         **_OTHERS,
         "busy": Told(
-            "somebody has them locked, or rows of others keep them; try again",
+            "they are locked, or followers or rows of other models need them; try again",
             key="kept",
         ),
     },

@@ -169,13 +169,20 @@ assert db.lanes(Job._meta.db_table, "default") == []  # so its workers sleep
 """
 
 
-def test_old_workers_start_neither_limited_jobs_nor_followers(
-    start, tmp_path
-):
+def test_old_workers_start_neither_limited_jobs_nor_followers(start, tmp_path):
     finished(start("new", script=LIMITED))
     finished(start("old", script=MAKE_PENDING))
     finished(start("new", "runjobs", "--drain", "--in-process"))
-    words = ("new", "lost", "released", "ended", "cancelled", "after", "follower", "last")
+    words = (
+        "new",
+        "lost",
+        "released",
+        "ended",
+        "cancelled",
+        "after",
+        "follower",
+        "last",
+    )
     runs = (tmp_path / "log").read_text().splitlines()
     assert sorted(runs) == sorted(["plain old", *(f"{word} new" for word in words)])
 
