@@ -19,11 +19,13 @@ from typing import Any, cast
 from django.db import Error, IntegrityError, transaction
 from django.db.models import (
     BooleanField,
+    Case,
     Exists,
     Model,
     OuterRef,
     Q,
     QuerySet,
+    When,
 )
 from django.db.models.expressions import RawSQL
 from django.db.models.signals import post_delete, pre_delete
@@ -94,7 +96,9 @@ def _remove(rows: QuerySet[Any], ids: list[int], condition: Q, keep: Keep) -> se
             return set()
         by_django = others_see_deletes(rows.model)
         # Most batches have neither followers nor predecessors, and need no statement about them.
-        plain = without_dependencies(met.filter(pk__in=free))
+        # Without CASE, PostgreSQL reads the condition's index as well, to save subqueries.
+        still_met = Case(When(condition, then=True), default=False)
+        plain = without_dependencies(rows.filter(still_met, pk__in=free))
         if not by_django and delete(plain) == len(free):
             delete_leftovers(rows, free, but="Dependency")
             return set(free)
