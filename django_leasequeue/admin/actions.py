@@ -295,10 +295,10 @@ REMOVE = JobAction(
         ),
         **_OTHERS,
         "busy": ngettext_lazy(
-            "%(count)d job was not deleted, since somebody has it locked, or rows of "
-            "others keep it; try again: %(jobs)s.",
-            "%(count)d jobs were not deleted, since somebody has them locked, or rows "
-            "of others keep them; try again: %(jobs)s.",
+            "%(count)d job was not deleted, since it is locked, or followers or rows of "
+            "other models need it; try again: %(jobs)s.",
+            "%(count)d jobs were not deleted, since they are locked, or followers or rows "
+            "of other models need them; try again: %(jobs)s.",
             "count",
         ),
     },
