@@ -226,9 +226,12 @@ def test_each_key_is_shared_and_handed_on(first, second):
     assert started() == waiting
 
 
-def test_jobs_with_and_without_a_rate_take_turns_at_their_key():
+def test_jobs_with_and_without_a_rate_take_turns_at_their_key(clock):
     rates = [[], Rate("k", 100, per=HOUR)] * 3
-    made = [dispatch(1, rate, concurrency="c")[0] for rate in rates]
+    made = []
+    for rate in rates:
+        made += dispatch(1, rate, concurrency="c")
+        clock.move(1)
     for pk in made:
         [job] = claim()
         assert job.id == pk
