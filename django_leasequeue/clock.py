@@ -7,6 +7,7 @@ from enum import Enum
 from typing import Any, Final, TypeAlias
 
 from django.utils import timezone
+from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 # --- The clock for all waiting: it never steps, and it runs on while the machine sleeps
@@ -113,15 +114,19 @@ def with_isoformat(values: dict[str, Any]) -> dict[str, Any]:
 
 
 def span(seconds: float) -> str:
-    """Return a span in one unit, cut to a whole number of it: "3 minutes"."""
+    """Return a rounded span: "89 seconds", "3 minutes", "1 h 29 min", "2 d 5 h"."""
     whole = max(0, int(seconds))
-    if whole < _MINUTE:
+    if whole < 2 * _MINUTE and whole != _MINUTE:
         return ngettext("%(n)d second", "%(n)d seconds", whole) % {"n": whole}
-    if whole < _HOUR:
-        n = whole // _MINUTE
-        return ngettext("%(n)d minute", "%(n)d minutes", n) % {"n": n}
-    if whole < 2 * _DAY:
-        n = whole // _HOUR
-        return ngettext("%(n)d hour", "%(n)d hours", n) % {"n": n}
-    n = whole // _DAY
-    return ngettext("%(n)d day", "%(n)d days", n) % {"n": n}
+    hours, minutes = divmod((whole + _MINUTE // 2) // _MINUTE, 60)
+    if not hours:
+        return ngettext("%(n)d minute", "%(n)d minutes", minutes) % {"n": minutes}
+    if hours < 48 and minutes:
+        return _("%(hours)d h %(minutes)d min") % {"hours": hours, "minutes": minutes}
+    if hours < 48:
+        return ngettext("%(n)d hour", "%(n)d hours", hours) % {"n": hours}
+    days, hours = divmod((whole + _HOUR // 2) // _HOUR, 24)
+    if days < 10 and hours:
+        return _("%(days)d d %(hours)d h") % {"days": days, "hours": hours}
+    days = (whole + _DAY // 2) // _DAY
+    return ngettext("%(n)d day", "%(n)d days", days) % {"n": days}

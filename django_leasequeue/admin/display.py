@@ -7,7 +7,7 @@ anything is shown of it.
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any
 
 from django.contrib import admin
@@ -15,12 +15,10 @@ from django.db.models import Model
 from django.utils.formats import number_format
 from django.utils.html import escape, format_html
 from django.utils.safestring import mark_safe
-from django.utils.timesince import timesince
 from django.utils.translation import gettext_lazy as _
-from django.utils.translation import ngettext
 
 from django_leasequeue.admin.base import JobRow
-from django_leasequeue.clock import local_time
+from django_leasequeue.clock import local_time, span
 from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.jobs import changes
 from django_leasequeue.jobs.causes import Cause, Kind, first_line, in_short
@@ -163,20 +161,12 @@ def state_of_schedule(state: str) -> Any:
 
 
 def age(since: datetime, now: datetime) -> str:
-    """Return how long ago `since` is, in one unit; the instant is its title."""
-    past = now - since
-    if past < timedelta(minutes=1):
-        seconds = max(0, past // timedelta(seconds=1))
-        text = ngettext("%(count)d second", "%(count)d seconds", seconds) % {
-            "count": seconds
-        }
-    else:
-        text = timesince(since, now, depth=1)
+    """Return how long ago `since` is; the instant is its title."""
     return format_html(
         '<time datetime="{}" title="{}">{}</time>',
         since.isoformat(),
         local_time(since),
-        text,
+        span((now - since).total_seconds()),
     )
 
 

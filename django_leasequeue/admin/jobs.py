@@ -60,6 +60,7 @@ OPTIONAL = {
         "suspect",
         "cancel_requested_at",
         "expires_at",
+        "unblocked_at",
         *_ID,
         "dedup_hold",
         "dedup_ttl",
@@ -165,7 +166,7 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
             _("Times"),
             ("dispatched_by", *_times("created_at", "run_at", "cancel_requested_at")),
             _times("started_at", "last_attempted_at", "finished_at"),
-            (*_times("expires_at"), TIMEOUT),
+            (*_times("unblocked_at", "expires_at"), TIMEOUT),
         ),
         group(
             _("Arguments"),

@@ -73,7 +73,8 @@ def _server_problems(alias: str) -> Iterator[CheckMessage]:
         return  # check_options says so if jobs are stored there
     if alias != router.db_for_write(Job):
         yield from from_options(connection)
-    models = [*apps.get_app_config(Job._meta.app_label).get_models()]
+    app = apps.get_app_config(Job._meta.app_label)
+    models = [model for model in app.get_models() if not model._meta.proxy]
     tables = [model._meta.db_table for model in models]
     yield from from_server(connection, tables)
     yield from from_columns(connection, models)

@@ -357,7 +357,9 @@ def _wake(rows: QuerySet[Any], ids: set[int]) -> set[int]:
 
     def wake_unlocked(found: QuerySet[Any]) -> list[int]:
         free = db.lock_available(found.values_list("pk", flat=True))
-        db.with_ids(rows, free, status=Status.PENDING).update(blocked=LIMITED)
+        db.with_ids(rows, free, status=Status.PENDING).update(
+            blocked=LIMITED, unblocked_at=db.DatabaseNow()
+        )
         return free
 
     if not ids:

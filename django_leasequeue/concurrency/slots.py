@@ -300,7 +300,9 @@ def _wake_unlocked(rows: QuerySet[Any], through: str, found: QuerySet[Any]) -> s
     """Wake those of these jobs whose rows are not locked, and return them."""
     free = set(db.lock_available(found.values_list("pk", flat=True), through))
     if free:
-        db.with_ids(rows, free, **PENDING).update(blocked=0)
+        db.with_ids(rows, free, **PENDING).update(
+            blocked=0, unblocked_at=db.DatabaseNow()
+        )
     return free
 
 

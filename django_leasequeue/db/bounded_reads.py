@@ -10,9 +10,9 @@ from datetime import datetime
 from typing import Any
 
 from django.db import connections, transaction
-from django.db.models import QuerySet
+from django.db.models import Expression, QuerySet
 
-from django_leasequeue.db.timestamps import stored_time
+from django_leasequeue.db.timestamps import read_time, stored_time
 from django_leasequeue.states import Status
 
 # Parts of one statement: SQLite takes no more than 500.
@@ -51,6 +51,25 @@ def first_keys(
     return found
 
 
+def earliest_times(
+    rows: QuerySet[Any],
+    index: str,
+    wheres: Sequence[dict[str, Any]],
+    limit: int,
+    order: Sequence[str],
+    instant: Expression,
+) -> list[datetime | None]:
+    """Return for each of `wheres` the earliest `instant` of the rows that first_keys() finds."""
+    rows = rows.annotate(instant=instant)
+    found = dict(
+        _read_ranges(rows, index, wheres, limit, "MIN(instant)", order, "instant")
+    )
+    return [
+        None if value is None else read_time(value, connections[rows.db])
+        for _, value in sorted(found.items())
+    ]
+
+
 def _read_ranges(
     rows: QuerySet[Any],
     index: str,
@@ -58,14 +77,17 @@ def _read_ranges(
     limit: int,
     selected: str,
     order: Sequence[str] = (),
-) -> Iterator[tuple[int, int]]:
-    """Yield what is `selected` of the keys of each range, after the range's place in `wheres`."""
+    column: str = "pk",
+) -> Iterator[tuple[int, Any]]:
+    """Yield the place in `wheres` of each range, and what is `selected` of its `column`."""
     connection = connections[rows.db]
     quote = connection.ops.quote_name
     table = quote(rows.model._meta.db_table)
     [found] = [one for one in rows.model._meta.indexes if one.name == index]
+    # MySQL has limited jobs in the claim index.
+    on_mysql = "leasequeue_claim" if index == "leasequeue_limited" else index
     forced = {
-        "mysql": f"{table} FORCE INDEX ({index})",
+        "mysql": f"{table} FORCE INDEX ({on_mysql})",
         "sqlite": f"{table} INDEXED BY {index}",
     }.get(connection.vendor, table)
     if forced == table:
@@ -80,7 +102,7 @@ def _read_ranges(
         params: list[Any] = []
         for number, where in enumerate(wheres[start : start + PARTS], start):
             one = rows.filter(**where).extra(where=literal).order_by(*order)
-            one = one.values_list("pk")[:limit]
+            one = one.values_list(column)[:limit]
             sql, values = one.query.get_compiler(using=rows.db).as_sql()
             sql = sql.replace(f" FROM {table} ", f" FROM {forced} ", 1)
             parts.append(f"SELECT {number}, {selected} FROM ({sql}) part")

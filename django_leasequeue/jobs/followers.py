@@ -239,7 +239,9 @@ def _end_waits(
     guard = {"status": Status.PENDING, "blocked": AWAITS_JOBS}
     if ready := waiting - failures.keys():
         event = changes.event(changes.UNBLOCKED, locked[0][-1])
-        db.with_ids(rows, ready, **guard).update(blocked=changes.unblocked(), **event)
+        db.with_ids(rows, ready, **guard).update(
+            blocked=changes.unblocked(), unblocked_at=db.DatabaseNow(), **event
+        )
     if facts := {pk: failures[pk] for pk in waiting - ready}:
         events = changes.events_by_user(changes.CANCELLED, locked[0][-1], facts)
         db.with_ids(rows, facts, **guard).update(**changes.cancelled(), **events)

@@ -160,7 +160,9 @@ def _unblock(rows: QuerySet[Any], found: QuerySet[Any]) -> tuple[list[int], int]
     if not locked:
         return locked, 0
     waiting = {"blocked__in": GROUP_WAITS, "status": Status.PENDING}
-    return locked, db.with_ids(rows, locked, **waiting).update(blocked=unblocked())
+    return locked, db.with_ids(rows, locked, **waiting).update(
+        blocked=unblocked(), unblocked_at=db.DatabaseNow()
+    )
 
 
 def start_left_behind(rows: QuerySet[Any]) -> None:

@@ -286,7 +286,7 @@ def _print_errors(console: Console, errors: Any) -> None:
 # --- jobs stats
 
 STATS_HELP = (
-    "Show each queue: what is ready and since when, what waits and runs; and failures."
+    "Show each queue: its ready, waiting, blocked and running jobs; and failures."
 )
 
 
@@ -299,21 +299,47 @@ def add_stats_arguments(parser: ArgumentParser) -> None:
         metavar="SPAN",
         help="How far back failures are counted. Default: 1h.",
     )
+    parser.add_argument(
+        "--queue",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="Show only this queue; may be given several times.",
+    )
+    parser.add_argument(
+        "--limit",
+        type=int,
+        default=None,
+        metavar="N",
+        help="How many queues to show, the first by name. Default: 100.",
+    )
     add_common(parser)
 
 
 def show_stats(console: Console) -> str | None:
     """Print the figures."""
-    found = figures(console.database, console.arguments["window"])
+    asked = console.arguments
+    if asked["limit"] is not None and asked["limit"] < 1:
+        raise wrong("--limit must be at least 1.")
+    found = figures(console.database, asked["window"], asked["queue"], asked["limit"])
     if console.wants_json:
         console.json(found.as_dict())
         return None
     if found.queues:
-        titles = ("queue", "ready", "oldest", "waiting", "running", "workers")
+        titles = (
+            "queue",
+            "ready",
+            "oldest",
+            "waiting",
+            "blocked",
+            "running",
+            "workers",
+        )
         console.screen.table(titles, map(_queue_cells, found.queues), {"queue"})
         if found.more_queues:
             console.screen.text(
-                f"These are the first by name, of {len(found.queues) + found.more_queues:,}."
+                f"These are the first by name, of {len(found.queues) + found.more_queues:,}. "
+                "--limit or --queue shows others."
             )
     else:
         console.screen.text("No job waits or runs.")
@@ -340,7 +366,7 @@ def _queue_cells(queue: QueueFigures) -> tuple[Any, ...]:
     oldest = None if queue.oldest_ready is None else span(queue.oldest_ready)
     numbers = [
         _number(min(getattr(queue, name) or 0, MOST_COUNTED), name in queue.more)
-        for name in ("ready", "waiting", "running")
+        for name in ("ready", "waiting", "blocked", "running")
     ]
     if queue.ready is None:
         numbers[0] = "paused"

@@ -144,6 +144,9 @@ class Job(models.Model):
     events = models.TextField(_("events"), null=True)
     # All limits of a job that has a rate or several concurrency keys: see concurrency.Limit.
     limits = JSONTextField(_("limits"), null=True)
+    # When its last wait for a limit, a group or other jobs ended; null if it never had one. The
+    # wait for a worker counts from here. `run_at` can't be moved instead: it orders the jobs.
+    unblocked_at = UTCDateTimeField(_("unblocked at"), null=True)
 
     # Seconds that a run may take, if the dispatch said so; 0 for no limit. Null: as the task or the
     # settings say.

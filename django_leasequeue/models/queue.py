@@ -89,3 +89,12 @@ class Queue(models.Model):
     def is_paused(self) -> bool:
         """Whether the queue is paused, so that no job of it starts."""
         return self.paused_at is not None
+
+
+class Dashboard(Queue):
+    """Gives the dashboard an entry on the admin's start page, which lists only models."""
+
+    class Meta:
+        proxy = True
+        verbose_name = verbose_name_plural = _("Dashboard")
+        default_permissions = ()

@@ -45,6 +45,8 @@ class Tally(models.Model):
     succeeded = models.PositiveIntegerField(_("succeeded"), default=0)
     failed = models.PositiveIntegerField(_("failed"), default=0)
     cancelled = models.PositiveIntegerField(_("cancelled"), default=0)
+    # Jobs that were dispatched in it; null if they were not counted.
+    dispatched = models.PositiveIntegerField(_("dispatched"), null=True)
 
     class Meta:
         verbose_name = _("tally")

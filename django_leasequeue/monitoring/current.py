@@ -4,13 +4,13 @@
 not grow with the tables.
 """
 
-from collections import Counter, defaultdict
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field, fields
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from django.db.models import OuterRef, QuerySet, Subquery
+from django.db.models import Case, F, OuterRef, Q, QuerySet, Subquery, When
 
 from django_leasequeue import db
 from django_leasequeue.fields import NOW
@@ -50,9 +50,9 @@ class QueueFigures(AsDict):
     - `ready`: due, and held up by nothing but workers that are busy or absent; None if the queue is
       paused.
     - `waiting`: all that are pending but for those that are `blocked`.
-    - `blocked`: those that wait for a slot of their concurrency key, a group or other jobs; and all
-      pending jobs that have a rate or several keys.
-    - `oldest_ready`: seconds for which the oldest ready job has been due; None if none is.
+    - `blocked`: those that wait for a slot of a concurrency key, a rate, a group or other jobs.
+    - `oldest_ready`: the longest wait of a ready job for a worker, in seconds; None if none is
+      ready. Time spent blocked or in a paused queue does not count.
     - `workers`: live ones that take the queue.
     - `paused_at`, `paused_by`, `reason`: of its pause; None and "" if it is not paused.
     - `more`: the names of the counts that there may be more of.
@@ -109,8 +109,9 @@ class Figures(AsDict):
     `more_queues`, `more_workers`: how many there are that `queues` and `workers` leave out;
     these workers are silent. `more_failures`: whether some tasks were not looked at for
     `failures`. `oldest_ready`: of each queue with a ready job, also of those left out, for how
-    many seconds the oldest has been due. `need_workers`: these queues, and those in which a job
-    with a rate or several keys may have its turn.
+    many seconds the oldest has waited. `need_workers`: these queues, and those in which a job
+    with a rate or several keys may have its turn. `stranded`: by worker that is silent or lets its
+    leases run out, how many running jobs it holds.
 
     `takes_writes`: False of a database that is read-only, where no job can be claimed.
     """
@@ -126,6 +127,7 @@ class Figures(AsDict):
     more_failures: bool = False
     oldest_ready: dict[str, float] = field(default_factory=dict)
     need_workers: tuple[str, ...] = ()
+    stranded: dict[str, int] = field(default_factory=dict)
 
     @property
     def failed(self) -> int:
@@ -145,10 +147,15 @@ class Figures(AsDict):
         return values
 
 
-def figures(using: str, window: float = 3600.0, only: Collection[str] = ()) -> Figures:
-    """Read the figures of a database: some twelve statements, whatever its tables hold.
+def figures(
+    using: str,
+    window: float = 3600.0,
+    only: Collection[str] = (),
+    most: int | None = None,
+) -> Figures:
+    """Read the figures of a database: some fifteen statements, whatever its tables hold.
 
-    `only`: of these queues alone; () is all.
+    `only`: of these queues alone; () is all. `most`: how many queues to list, or MOST_QUEUES.
     """
     found, more_workers = look_at_workers(using, MOST_WORKERS)
     live = [worker for worker in found if worker.is_live]
@@ -156,7 +163,10 @@ def figures(using: str, window: float = 3600.0, only: Collection[str] = ()) -> F
     def takers(queue: str) -> int:
         return sum(worker.takes(queue) for worker in live)
 
-    looked = queues(using, takers, only)
+    looked = queues(using, takers, only, most)
+    silent = {worker.name for worker in found if not worker.is_live}
+    silent.update(job.worker for job in looked.running if job.lease_past)
+    stranded = Counter(job.worker for job in looked.running if job.worker in silent)
     failed, more_failures = look_at_failures(using, window, only)
     return Figures(
         database=using,
@@ -170,55 +180,71 @@ def figures(using: str, window: float = 3600.0, only: Collection[str] = ()) -> F
         more_failures=more_failures,
         oldest_ready=looked.oldest_ready,
         need_workers=looked.need_workers,
+        stranded=dict(stranded),
     )
 
 
 # --- Queues
+
+# The indexes of pending jobs that are not blocked, by whether the jobs are limited.
+_INDEXES = {False: "leasequeue_claim", True: "leasequeue_limited"}
 
 
 class Looked(NamedTuple):
     """The queues that queues() found. `more`: how many others there are.
 
     `oldest_ready`, `need_workers`: as in Figures.
+    `running`: `queue`, `worker` and `lease_past` of their running jobs.
     """
 
     queues: list[QueueFigures]
     more: int
     oldest_ready: dict[str, float]
     need_workers: tuple[str, ...]
+    running: list[Any]
 
 
-def queues(using: str, takes: Any, only: Collection[str] = ()) -> Looked:
+def queues(
+    using: str, takes: Any, only: Collection[str] = (), most: int | None = None
+) -> Looked:
     """Look at the queues that have pending or running jobs, or are paused, by name.
 
     `takes(name)`: how many live workers take a queue. `only`: these alone; () is the first
-    MOST_QUEUES. Eight statements.
+    `most`, or MOST_QUEUES.
     """
     rows = Job.objects.using(using).order_by()
     lanes, line_due_in = db.lanes_and_lines(rows, sorted(set(only)) or None)
     need_workers = {lane.queue for lane in lanes if lane.due_in <= 0}
-    lanes = [lane for lane in lanes if not lane.limited]
-    paused = {row.name: row for row in Queue.objects.using(using).paused().order_by()}
-    running, (blocked, in_lines) = _running(rows), _blocked(rows)
+    stored = list(Queue.objects.using(using).annotate(now=NOW).order_by())
+    paused = {row.name: row for row in stored if row.is_paused}
+    held, (blocked, in_lines) = _running(rows), _blocked(rows)
+    running = Counter(job.queue for job in held)
     if line_due_in is not None and line_due_in <= 0:
         # Only workers wake the jobs in a line, so without one these never get into a lane.
         need_workers |= in_lines - paused.keys()
     names = {lane.queue for lane in lanes}.union(paused, running, blocked)
     names = names.intersection(only) if only else names
-    chosen = sorted(names) if only else sorted(names)[:MOST_QUEUES]
+    chosen = sorted(names) if only else sorted(names)[: most or MOST_QUEUES]
+    due = [lane for lane in lanes if lane.due_in <= 0]
     oldest: dict[str, float] = {}
-    for lane in lanes:
-        if lane.due_in <= 0:
-            oldest[lane.queue] = max(oldest.get(lane.queue, 0.0), -lane.due_in)
+    for lane, waited in _longest_waits(rows, due):
+        oldest[lane.queue] = max(oldest.get(lane.queue, 0.0), waited)
+    for row in stored:
+        if row.name in oldest and row.resumed_at is not None:
+            resumed_for = max(0.0, (row.now - row.resumed_at).total_seconds())
+            oldest[row.name] = min(oldest[row.name], resumed_for)
     listed = set(chosen)
-    due = [lane for lane in lanes if lane.due_in <= 0 and lane.queue in listed]
-    ready, waiting = _ready(rows, due), _waiting(rows, chosen)
+    ready = _ready(rows, [lane for lane in due if lane.queue in listed])
+    waiting = _waiting(rows, listed, limited=False)
+    # Paused queues have no lanes that would tell whether they have limited jobs.
+    with_limits = {lane.queue for lane in lanes if lane.limited}.union(paused)
+    waiting += _waiting(rows, listed & with_limits, limited=True)
     found = [
         QueueFigures(
             name=name,
             paused=name in paused,
             ready=None if name in paused else min(ready[name], MOST_COUNTED + 1),
-            waiting=waiting[name],
+            waiting=min(waiting[name], MOST_COUNTED + 1),
             blocked=blocked[name],
             running=running[name],
             oldest_ready=oldest.get(name),
@@ -238,7 +264,10 @@ def queues(using: str, takes: Any, only: Collection[str] = ()) -> Looked:
         )
         for name in chosen
     ]
-    return Looked(found, len(names) - len(found), oldest, tuple(sorted(need_workers)))
+    held = [job for job in held if job.queue in names]
+    return Looked(
+        found, len(names) - len(found), oldest, tuple(sorted(need_workers)), held
+    )
 
 
 def _pause_of(row: Queue | None) -> dict[str, Any]:
@@ -248,11 +277,13 @@ def _pause_of(row: Queue | None) -> dict[str, Any]:
     return {name: getattr(row, name) for name in names}
 
 
-def _running(rows: QuerySet[Any]) -> Counter[str]:
+def _running(rows: QuerySet[Any]) -> list[Any]:
     running = rows.filter(status=Status.RUNNING, processing_until__isnull=False)
     running = running.order_by("processing_until", "id")
+    running = running.annotate(lease_past=Q(processing_until__lte=db.DatabaseNow()))
+    columns = running.values_list("queue", "worker", "lease_past", named=True)
     with db.force_index(rows, "leasequeue_lease"):
-        return Counter(running.values_list("queue", flat=True)[: MOST_COUNTED + 1])
+        return list(columns[: MOST_COUNTED + 1])
 
 
 def _blocked(rows: QuerySet[Any]) -> tuple[Counter[str], set[str]]:
@@ -263,13 +294,12 @@ def _blocked(rows: QuerySet[Any]) -> tuple[Counter[str], set[str]]:
     for_slots = for_slots.order_by(*order)
     with db.force_index(rows, "leasequeue_awaits_slot"):
         found = Counter(for_slots.values_list("queue", flat=True)[: MOST_COUNTED + 1])
-    # Also those whose turn has come: by their `run_at` they would look late.
     limited = rows.filter(
-        status=Status.PENDING, limits__isnull=False, blocked__in=[LIMITED, AWAITS_TURN]
+        status=Status.PENDING, limits__isnull=False, blocked=AWAITS_TURN
     ).order_by("blocked")
     with db.force_index(rows, "leasequeue_claim"):
-        pairs = list(limited.values_list("queue", "blocked")[: MOST_COUNTED + 1])
-    found.update(queue for queue, _ in pairs)
+        in_lines = list(limited.values_list("queue", flat=True)[: MOST_COUNTED + 1])
+    found.update(in_lines)
     # No join: SQLite would go through the jobs and look for the wait of each.
     waiting = rows.filter(
         pk=OuterRef("job_id"), blocked__in=[*GROUP_WAITS, AWAITS_JOBS]
@@ -279,35 +309,67 @@ def _blocked(rows: QuerySet[Any]) -> tuple[Counter[str], set[str]]:
     queues = for_groups.order_by("job_id").values_list("queue", flat=True)
     found.update(name for name in queues[: MOST_COUNTED + 1] if name is not None)
     counts = Counter({name: min(n, MOST_COUNTED + 1) for name, n in found.items()})
-    return counts, {queue for queue, blocked in pairs if blocked == AWAITS_TURN}
+    return counts, set(in_lines)
 
 
-def _ready(rows: QuerySet[Any], lanes: list[db.Lane]) -> dict[str, int]:
-    wheres = [
+def _in_queue(name: str, solo: bool, limited: bool) -> dict[str, Any]:
+    where = {"suspect": int(solo), "queue": name}
+    return {"blocked": LIMITED, **where} if limited else where
+
+
+def _due_in_lanes(lanes: list[db.Lane]) -> list[dict[str, Any]]:
+    return [
         {
-            "suspect": int(lane.solo),
-            "queue": lane.queue,
+            **_in_queue(lane.queue, lane.solo, lane.limited),
             "priority": lane.priority,
             "run_at__lte": db.DatabaseNow(),
         }
         for lane in lanes
     ]
-    counts = db.bounded_counts(rows, "leasequeue_claim", wheres, MOST_COUNTED + 1)
-    by_queue: dict[str, int] = defaultdict(int)
-    for lane, count in zip(lanes, counts, strict=True):
-        by_queue[lane.queue] += count
+
+
+def _ready(rows: QuerySet[Any], lanes: list[db.Lane]) -> Counter[str]:
+    by_queue: Counter[str] = Counter()
+    for limited, index in _INDEXES.items():
+        own = [lane for lane in lanes if lane.limited == limited]
+        counts = db.bounded_counts(rows, index, _due_in_lanes(own), MOST_COUNTED + 1)
+        for lane, count in zip(own, counts, strict=True):
+            by_queue[lane.queue] += count
     return by_queue
 
 
-def _waiting(rows: QuerySet[Any], names: list[str]) -> dict[str, int]:
+def _waiting(rows: QuerySet[Any], names: set[str], limited: bool) -> Counter[str]:
     wheres = [
-        {"suspect": suspect, "queue": name} for name in names for suspect in (0, 1)
+        _in_queue(name, solo, limited) for name in names for solo in (False, True)
     ]
-    counts = db.bounded_counts(rows, "leasequeue_claim", wheres, MOST_COUNTED + 1)
-    return {
-        name: min(counts[2 * number] + counts[2 * number + 1], MOST_COUNTED + 1)
-        for number, name in enumerate(names)
-    }
+    counts = db.bounded_counts(rows, _INDEXES[limited], wheres, MOST_COUNTED + 1)
+    by_queue: Counter[str] = Counter()
+    for where, count in zip(wheres, counts, strict=True):
+        by_queue[where["queue"]] += count
+    return by_queue
+
+
+def _longest_waits(
+    rows: QuerySet[Any], lanes: list[db.Lane]
+) -> Iterator[tuple[db.Lane, float]]:
+    """Yield each of these due lanes with the longest wait of its first jobs for a worker.
+
+    The very first job need not have waited longest: it may have been blocked until a moment ago.
+    """
+    if not lanes:
+        return
+    now = db.database_now(rows.db)
+    unblocked = When(unblocked_at__gt=F("run_at"), then=F("unblocked_at"))
+    ready_since = Case(unblocked, default=F("run_at"))
+    most = max(2, MOST_COUNTED // max(10, len(lanes)))
+    for limited, index in _INDEXES.items():
+        own = [lane for lane in lanes if lane.limited == limited]
+        times = db.earliest_times(
+            rows, index, _due_in_lanes(own), most, ("run_at", "id"), ready_since
+        )
+        for lane, since in zip(own, times, strict=True):
+            # None if workers have emptied the lane meanwhile.
+            yield lane, (now - (since or now)).total_seconds()
 
 
 # --- Workers

@@ -34,6 +34,8 @@ from django_leasequeue.monitoring.trends import (
 
 # Problems of one kind that are told one by one.
 MOST_TOLD = 100
+# From so many jobs on, a queue gets a warning: waiting in a pause, and blocked.
+MANY_PAUSED, MANY_BLOCKED = 100, 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +67,7 @@ class Problem(AsDict):
 
     `kind`: "age", "schedule", "failures", "silent", "host", "workers" or "read_only". If there are
     very many of a kind, the last one says in `data["further"]` for how many others it stands.
+    The kinds of warnings are "stranded", "no_worker", "paused" and "blocked".
     """
 
     kind: str
@@ -74,10 +77,14 @@ class Problem(AsDict):
 
 @dataclass(frozen=True, slots=True)
 class Health(AsDict):
-    """The problems that were found, with the figures that were judged."""
+    """The problems that were found, with the figures that were judged.
+
+    `warnings`: what deserves a look, but may be intended or pass by itself. They fail no probe.
+    """
 
     figures: Figures
     problems: list[Problem] = field(default_factory=list)
+    warnings: list[Problem] = field(default_factory=list)
 
     @property
     def is_well(self) -> bool:
@@ -94,6 +101,7 @@ class Health(AsDict):
         return {
             "status": "ok" if self.is_well else "failing",
             "problems": [problem.as_dict() for problem in self.problems],
+            "warnings": [warning.as_dict() for warning in self.warnings],
         }
 
 
@@ -108,8 +116,11 @@ def judged(found: Figures, limits: Limits) -> Health:
     Sends one more statement for late schedules, and some to count failures if they are limited.
     """
     checks = (_read_only, _ages, _unattended, _late, _failing, _silent, _host)
+    cautions = (_stranded, _no_worker, _paused, _blocked)
     return Health(
-        found, [one for check in checks for one in _cut(check(found, limits))]
+        found,
+        [one for check in checks for one in _cut(check(found, limits))],
+        [one for check in cautions for one in _cut(check(found, limits))],
     )
 
 
@@ -244,6 +255,55 @@ def _host(found: Figures, limits: Limits) -> Iterator[Problem]:
         yield _problem("host", sentence, {"host": limits.host})
 
 
+# --- Warnings
+
+
+def _stranded(found: Figures, limits: Limits) -> Iterator[Problem]:
+    for worker, count in sorted(found.stranded.items()):
+        sentence = ngettext(
+            "Worker %(worker)r seems dead and still holds %(count)d job. "
+            "Another worker can take it once its lease has ended.",
+            "Worker %(worker)r seems dead and still holds %(count)d jobs. "
+            "Other workers can take them once their leases have ended.",
+            count,
+        )
+        yield _problem("stranded", sentence, {"worker": worker, "count": count})
+
+
+def _no_worker(found: Figures, limits: Limits) -> Iterator[Problem]:
+    any_live = any(worker.is_live for worker in found.workers)
+    # With ready jobs it is a problem: see _unattended().
+    if limits.need_workers and not any_live and not found.need_workers:
+        sentence = _("No worker is running. manage.py runjobs starts one.")
+        yield _problem("no_worker", sentence, {})
+
+
+def _paused(found: Figures, limits: Limits) -> Iterator[Problem]:
+    for queue in found.queues:
+        count = queue.waiting + queue.blocked
+        if queue.paused and count >= MANY_PAUSED:
+            sentence = _("Queue %(queue)r is paused, and %(count)s jobs wait in it.")
+            data = {"queue": queue.name, "count": count}
+            more = "waiting" in queue.more or "blocked" in queue.more
+            yield _problem("paused", sentence, data, count=_at_least(count, more))
+
+
+def _blocked(found: Figures, limits: Limits) -> Iterator[Problem]:
+    for queue in found.queues:
+        if not queue.paused and queue.blocked >= MANY_BLOCKED:
+            sentence = _(
+                "Queue %(queue)r: %(count)s jobs are blocked by a concurrency key, a rate "
+                "limit or other jobs."
+            )
+            data = {"queue": queue.name, "count": queue.blocked}
+            count = _at_least(queue.blocked, "blocked" in queue.more)
+            yield _problem("blocked", sentence, data, count=count)
+
+
+def _at_least(count: int, more: bool) -> str:
+    return _("%(number)s or more") % {"number": count} if more else str(count)
+
+
 # --- The overview: what the dashboard shows, and the metrics view tells as JSON
 
 
@@ -268,11 +328,12 @@ class Overview(AsDict):
         """Return it as values of JSON."""
         values = AsDict.as_dict(self)
         figures, judged = values.pop("figures"), values.pop("health")
-        return {**figures, "problems": judged["problems"], **values}
+        del judged["status"]
+        return {**figures, **judged, **values}
 
 
 def overview(using: str, window: float = 3600.0) -> Overview:
-    """Read it all: eighteen statements, whatever the tables hold."""
+    """Read it all: some twenty statements, whatever the tables hold."""
     found = figures(using, window)
     runs, more = running(using)
     planned, more_schedules = schedules(using)

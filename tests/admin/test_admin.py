@@ -171,7 +171,7 @@ def test_workers(admin_client):
     """What each takes, since when, and when it was last seen."""
     worker = make_worker(last_seen_at=DatabaseNow(-121))
     html = page(admin_client, WORKERS)
-    for text in ("host:7:abc", "mail, *", "2\xa0minutes</time>", "2\xa0hours</time>"):
+    for text in ("host:7:abc", "mail, *", "2 minutes</time>", "2 hours</time>"):
         assert text in html
     html = page(admin_client, f"{WORKERS}{worker.pk}/change/")
     assert line_of(html, "tasks") == "[ &quot;tests.tasks.add&quot; ]"

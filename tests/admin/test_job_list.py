@@ -40,7 +40,7 @@ def test_list(admin_client):
         "-3",
         "0 / 5",
         "1 / 1",
-        "3\xa0hours</time>",
+        "3 hours</time>",
         "leasequeue/admin.css",
     ):
         assert text in html
@@ -56,8 +56,11 @@ def test_how_long_a_job_waits_runs_or_ran(admin_client):
     began, took = ago(hours=3, seconds=5), ago(hours=3)
     for text, values in {
         "has waited for 3 minutes": {"run_at": ago(minutes=3, seconds=9)},
-        "due in 59 minutes": {"run_at": DatabaseNow(timedelta(minutes=59, seconds=59))},
-        "waits for a slot, due for 2 hours": {"run_at": ago(minutes=125), "blocked": 1},
+        "due in 1 hour": {"run_at": DatabaseNow(timedelta(minutes=59, seconds=59))},
+        "waits for a slot, due for 2 h 5 min": {
+            "run_at": ago(minutes=125),
+            "blocked": 1,
+        },
         "waits for a group, due for 5 days": {"run_at": ago(days=5), "blocked": 2},
         "has run for 7 minutes": {
             "leased": True,

@@ -356,8 +356,8 @@ def test_times_at_the_end_of_the_calendar():
         (timedelta(0), "0 seconds"),
         (timedelta(seconds=1.9), "1 second"),
         (timedelta(seconds=59), "59 seconds"),
-        (timedelta(seconds=60), "1\xa0minute"),
-        (timedelta(hours=30), "1\xa0day"),
+        (timedelta(seconds=60), "1 minute"),
+        (timedelta(hours=30), "30 hours"),
     ],
 )
 def test_age(past, text):

@@ -19,6 +19,8 @@ from tests.helpers import failing
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
 
+NO_WORKER = "Warning: No worker is running. manage.py runjobs starts one."
+
 
 @pytest.fixture
 def check(capsys):
@@ -36,6 +38,8 @@ def check(capsys):
 
 
 def test_well(check):
+    assert check() == (0, f"{NO_WORKER}\n")
+    make_worker()
     assert check() == (0, "All is well.\n")
     assert check(verbosity=0) == (0, "")
 
@@ -65,6 +69,7 @@ def test_failures_and_vanished_workers(check):
     assert out.splitlines() == [
         "1 job failed within 2 hours, more than 0.",
         "1 worker vanished without a word, more than 0: host:7:abc.",
+        NO_WORKER,
     ]
 
 
@@ -76,7 +81,8 @@ def test_overdue_schedules(check):
     make = partial(schedules.create, **columns, **times)
     make(name="soon", next_tick=DatabaseNow(-100))
     make(name="paused", next_tick=None)
-    assert check() == (0, "All is well.\n")
+    assert check() == (0, f"{NO_WORKER}\n")
+    make_worker()
     make(name="late", next_tick=DatabaseNow(-610))
     assert check() == (
         1,
@@ -112,6 +118,7 @@ def test_the_tasks_are_imported_without_a_time_limit(check, monkeypatch):
 
 def test_no_database_is_the_routed_one(check):
     """As from a command of the project's that hands its own option on."""
+    make_worker()
     assert check(database=None) == (0, "All is well.\n")
 
 

@@ -82,8 +82,8 @@ def test_list(jobs):
     assert head.split("  ")[0] == "id"
     assert failed.endswith("3 minutes ago") and " failed " in failed
     assert " running " in running and running.endswith("for 2 minutes")
-    assert later.endswith("in 59 minutes")
-    assert " k " in mail and "0/1" in mail and mail.endswith("due for 2 hours")
+    assert later.endswith("in 1 hour")
+    assert " k " in mail and "0/1" in mail and mail.endswith("due for 2 h 2 min")
 
 
 def test_only_why_speaks_another_language(jobs):
@@ -548,7 +548,8 @@ def test_what_makes_no_sense(jobs, monkeypatch, verb):
 
 def test_stats(jobs):
     assert "No job waits or runs." in jobs("stats").out
-    JobFactory.create_batch(2, queue="mail", run_at=DatabaseNow(-130))
+    JobFactory.create_batch(2, queue="mail", run_at=DatabaseNow(-121))
+    JobFactory(queue="mail", blocked=1, concurrency_key="k")
     JobFactory(queue="held")
     Queue.objects.pause("held")
     JobFactory(failed=True, queue="mail")
@@ -556,8 +557,8 @@ def test_stats(jobs):
     make_worker(name="silent", last_seen_at=DatabaseNow(-100))
     said = jobs("stats")
     lines = [line.split() for line in said.lines]
-    assert ["held", "paused", "-", "1", "0", "0"] in lines
-    assert ["mail", "2", "2", "minutes", "2", "0", "1"] in lines
+    assert ["held", "paused", "-", "1", "0", "0", "0"] in lines
+    assert ["mail", "2", "2", "minutes", "2", "1", "0", "1"] in lines
     assert "Workers: 1 live; 1 were not seen for a minute." in said.out
     assert "Failed within 1 hour: 1 job." in said.out
     answer = jobs("stats", "--json", "--window=2h").json
@@ -578,6 +579,9 @@ def test_stats_say_where_they_stop(jobs, monkeypatch):
     assert "Failed within 1 hour: 2 jobs or more." in out
     assert lines[-1] == ["default", "import", "2+"]
     assert jobs("stats", "--json").json["queues"][0]["more"] == ["ready", "waiting"]
+    for option, names in (("--limit=2", ["a", "b"]), ("--queue=b", ["b"])):
+        queues = jobs("stats", "--json", option).json["queues"]
+        assert [queue["name"] for queue in queues] == names
 
 
 def test_workers(jobs):

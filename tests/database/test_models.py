@@ -82,6 +82,7 @@ def test_job_starts_as():
         "events": None,
         "timeout": None,
         "expires_at": None,
+        "unblocked_at": None,
     }
 
 

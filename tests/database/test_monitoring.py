@@ -2,14 +2,18 @@
 
 from datetime import timedelta
 
+import pytest
+
 from django_leasequeue import db
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.models.job import GroupWait
 from django_leasequeue.monitoring import Limits, current, failures, figures, health
+from django_leasequeue.outcomes import Succeeded
+from django_leasequeue.states import AWAITS_TURN, LIMITED
 from tests.admin.pages import limit_figures
 from tests.factories import JobFactory, make_worker
-from tests.job_rows import statements
+from tests.job_rows import claim, statements
 from tests.scheduling import STEP, a_schedule
 
 
@@ -77,7 +81,7 @@ def test_all_is_well():
     JobFactory()
     found = health("default", Limits(max_failures=0, max_silent=0, host="host"))
     assert found.is_well
-    assert found.as_dict() == {"status": "ok", "problems": []}
+    assert found.as_dict() == {"status": "ok", "problems": [], "warnings": []}
 
 
 def test_a_ready_job_has_waited_for_long():
@@ -91,6 +95,60 @@ def test_a_ready_job_has_waited_for_long():
     assert problems(max_age=600) == problems(max_age=None) == []
     assert problems(queues=("video",)) == []
     Queue.objects.pause("mail")
+    assert problems() == []
+
+
+@pytest.mark.parametrize("limits", [{}, {"limits": [], "blocked": LIMITED}])
+def test_time_spent_blocked_is_no_wait_for_a_worker(limits):
+    JobFactory(run_at=DatabaseNow(-9000), unblocked_at=DatabaseNow(-100), **limits)
+    assert 100 <= of("default").oldest_ready < 500
+    # A job behind it has waited longer. It was unblocked before it was due.
+    JobFactory(run_at=DatabaseNow(-1000), unblocked_at=DatabaseNow(-5000), **limits)
+    queue = of("default")
+    assert 1000 <= queue.oldest_ready < 1500
+    assert (queue.ready, queue.waiting, queue.blocked) == (2, 2, 0)
+    Queue.objects.pause("default")
+    assert of("default").waiting == 2
+    Queue.objects.resume("default")
+    assert of("default").oldest_ready < 500
+
+
+def test_a_job_that_gets_its_slot_has_not_waited_for_a_worker():
+    make_worker()
+    keyed = {"concurrency_key": "k", "concurrency_limit": 1}
+    JobFactory.create_batch(3, run_at=DatabaseNow(-9000), **keyed)
+    [first] = claim(limit=3)
+    assert (of("default").blocked, problems()) == (2, [])
+    Job.objects.settle([(first, Succeeded(None))])
+    assert (of("default").ready, problems()) == (1, [])
+
+
+def warnings(**limits):
+    return {one.kind: one.data for one in health("default", Limits(**limits)).warnings}
+
+
+def test_warnings_fail_no_probe(monkeypatch):
+    limit_figures(monkeypatch, MANY_PAUSED=2, MANY_BLOCKED=2)
+    assert warnings() == {"no_worker": {}}
+    assert warnings(need_workers=False) == {}
+    make_worker(name="live")
+    make_worker(name="killed", last_seen_at=DatabaseNow(-100))
+    Queue.objects.pause("held")
+    JobFactory(queue="held")
+    JobFactory(blocked=1, concurrency_key="k")
+    JobFactory(leased=True, worker="live")
+    assert warnings() == {}
+    JobFactory(queue="held")
+    JobFactory(blocked=AWAITS_TURN, limits=[])
+    JobFactory(leased=True, worker="killed")
+    assert warnings() == {
+        "stranded": {"worker": "killed", "count": 1},
+        "paused": {"queue": "held", "count": 2},
+        "blocked": {"queue": "default", "count": 2},
+    }
+    assert list(warnings(queues=("held",))) == ["paused"]
+    JobFactory(expired=True, worker="unlisted")
+    assert figures("default").stranded == {"killed": 1, "unlisted": 1}
     assert problems() == []
 
 
@@ -200,4 +258,4 @@ def test_statements():
             figures("default")
         counts.add(len(seen))
         assert not [sql for sql in seen if "UPDATE" in sql]
-    assert counts == {12}
+    assert counts == {14}

@@ -333,10 +333,11 @@ def test_why_show_and_figures(clock):
     end_leases(jobs([first]))
     clock.move(HOUR)
     assert Job.objects.why(second)[0].kind == "in_line"
-    for _ in ("asleep", "awake"):
-        [queue] = current.queues("default", lambda name: 1).queues
-        assert (queue.blocked, queue.ready, queue.oldest_ready) == (1, 0, None)
-        claim(queues="other")
+    [queue] = current.queues("default", lambda name: 1).queues
+    assert (queue.blocked, queue.ready, queue.oldest_ready) == (1, 0, None)
+    claim(queues="other")  # wakes it
+    [queue] = current.queues("default", lambda name: 1).queues
+    assert (queue.blocked, queue.ready) == (0, 1) and queue.oldest_ready < 600
 
 
 def test_the_health_check_asks_for_a_worker_once_a_job_could_start(clock):

@@ -74,7 +74,7 @@ def test_health(client):
     """By the thresholds of the URL, and not kept by any cache."""
     make_worker()
     response = client.get("/probe/", headers=bearer(TOKEN))
-    assert response.json() == {"status": "ok", "problems": []}
+    assert (response.json()["status"], response.json()["problems"]) == ("ok", [])
     assert "no-store" in response.headers["Cache-Control"]
     JobFactory(queue="mail", run_at=DatabaseNow(-400))
     assert client.get("/probe/", headers=bearer(TOKEN)).status_code == 200

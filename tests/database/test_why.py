@@ -9,7 +9,7 @@ from asgiref.sync import async_to_sync
 from django.db import connection
 
 from django_leasequeue import jobs
-from django_leasequeue.clock import local_time, span
+from django_leasequeue.clock import local_time
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import changes, why
 from django_leasequeue.jobs.causes import Cause, Kind, look
@@ -188,7 +188,7 @@ def test_due_later(worker):
     job = JobFactory(run_at=DatabaseNow(3599))
     cause = only(job, Kind.DUE_LATER)
     assert cause.data == {"at": job.run_at}
-    assert local_time(job.run_at) in cause.sentence and "59 minutes" in cause.sentence
+    assert local_time(job.run_at) in cause.sentence and "1 hour" in cause.sentence
 
 
 def test_retry_later(worker):
@@ -482,21 +482,6 @@ def test_statements(worker, values, most):
     assert len(seen) == most, seen
     assert not [sql for sql in seen if "FOR UPDATE" in sql or "UPDATE " in sql]
     assert not [sql for sql in seen if "kwargs" in sql]
-
-
-@pytest.mark.parametrize(
-    ("seconds", "text"),
-    [
-        (-5, "0 seconds"),
-        (1.9, "1 second"),
-        (60, "1 minute"),
-        (7199, "1 hour"),
-        (100_000, "27 hours"),
-        (200_000, "2 days"),
-    ],
-)
-def test_spans(seconds, text):
-    assert span(seconds) == text
 
 
 def test_a_follower_tells_how_far_its_predecessors_are():

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_leasequeue.clock import LONGEST, seconds
+from django_leasequeue.clock import LONGEST, seconds, span
 
 
 @given(st.integers(0, int(LONGEST)) | st.floats(0, LONGEST))
@@ -49,3 +49,21 @@ def test_a_duration_out_of_range_is_a_value_error(value, says):
     """Negative, endless and undefined durations are told by the name of the value."""
     with pytest.raises(ValueError, match=f"^delay must be .*{says}"):
         seconds(value, what="delay", minimum=2)
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        (-1, "0 seconds"),
+        (60, "1 minute"),
+        (119, "119 seconds"),
+        (179, "3 minutes"),
+        (3599, "1 hour"),
+        (89 * 60, "1 h 29 min"),
+        (48 * 3600 - 1, "2 days"),
+        (71 * 3600, "2 d 23 h"),
+        (30.9 * 86400, "31 days"),
+    ],
+)
+def test_a_span_is_rounded(value, text):
+    assert span(value) == text

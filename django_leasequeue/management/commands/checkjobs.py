@@ -118,7 +118,9 @@ class Command(BaseCommand):
             screen = Screen(self.stdout)
             for problem in found.problems:
                 screen.text(problem.sentence)
-            if found.is_well:
+            for warning in found.warnings:
+                screen.text(f"Warning: {warning.sentence}")
+            if found.is_well and not found.warnings:
                 screen.text("All is well.")
         if arguments["verbosity"] > 0:
             self._warn(database, limits, found)
