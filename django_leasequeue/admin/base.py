@@ -7,20 +7,22 @@ import logging
 from collections.abc import Callable, Collection, Iterable
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, cast
+from urllib.parse import urlencode
 
 import django
 from django.contrib import admin
 from django.contrib.admin.options import IncorrectLookupParameters
-from django.contrib.admin.utils import flatten_fieldsets
+from django.contrib.admin.utils import flatten_fieldsets, quote
 from django.contrib.admin.views.main import ChangeList
 from django.core.paginator import Paginator
 from django.db import DatabaseError, router
-from django.db.models import QuerySet
+from django.db.models import Model, QuerySet
 from django.http import HttpRequest
+from django.urls import reverse
 from django.utils.functional import cached_property
 
 from django_leasequeue.fields import NOW
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, Queue, Schedule, Worker
 
 # Rows of a list: a hundred pages, the last of which is still read in milliseconds.
 MOST = 10_000
@@ -137,6 +139,33 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         for row in changed:
             self.log_change(request, row, logged)
         self.message_user(request, told % {"count": len(changed)})
+
+
+class Links:
+    """Addresses in the site that shows the page; "" of what the user can't open there."""
+
+    def __init__(self, site: admin.AdminSite, request: HttpRequest) -> None:
+        self._name = site.name
+        self._may = {
+            model
+            for model in (Job, Queue, Schedule, Worker)
+            if site.is_registered(model)
+            and site.get_model_admin(model).has_view_permission(request)
+        }
+
+    def list(self, model: type[Model], **query: Any) -> str:
+        """The list of a model."""
+        if model not in self._may:
+            return ""
+        url = reverse(f"{self._name}:leasequeue_{model._meta.model_name}_changelist")
+        return f"{url}?{urlencode(query)}" if query else url
+
+    def page(self, model: type[Model], pk: Any) -> str:
+        """The page of a row."""
+        if model not in self._may:
+            return ""
+        name = f"{self._name}:leasequeue_{model._meta.model_name}_change"
+        return reverse(name, args=[quote(pk)])
 
 
 def of_admin(request: HttpRequest) -> str:

@@ -1,17 +1,18 @@
-"""Compute the dashboard's charts of ended jobs for a template that draws them as SVG.
+"""Compute the dashboard's charts of dispatched and ended jobs, which a template draws as SVG.
 
 They need no script and have no colours of their own.
 """
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
+from urllib.parse import urlencode
 
 from django.utils import timezone
 from django.utils.translation import gettext as _
 
-from django_leasequeue.admin.display import number
+from django_leasequeue.admin.display import EMPTY, link, number
 from django_leasequeue.monitoring import Bar
 
 # In the SVG's own units, about a pixel each; it grows and shrinks with the page.
@@ -32,8 +33,11 @@ class Kind:
     has_label: Callable[[datetime], bool]
 
 
-def chart(kind: Kind, bars: list[Bar]) -> dict[str, Any]:
-    """Return what the template draws: numbers as texts, so that no language changes them."""
+def chart(kind: Kind, bars: list[Bar], jobs_url: str = "") -> dict[str, Any]:
+    """Return what the template draws: numbers as texts, so that no language changes them.
+
+    `jobs_url`: the list of jobs, to which the numbers of the table lead.
+    """
     step = (WIDTH - LEFT - RIGHT) / len(bars)
     times = [timezone.localtime(bar.start) for bar in bars]
     return {
@@ -65,9 +69,7 @@ def chart(kind: Kind, bars: list[Bar]) -> dict[str, Any]:
         "rows": [
             {
                 "time": f"{at:%Y-%m-%d %H:%M}",
-                "numbers": [
-                    number(n) for n in (bar.succeeded, bar.failed, bar.cancelled)
-                ],
+                "numbers": list(_cells(bar, bars[1].start - bars[0].start, jobs_url)),
             }
             for at, bar in zip(reversed(times), reversed(bars), strict=True)
             if bar.counted
@@ -75,10 +77,28 @@ def chart(kind: Kind, bars: list[Bar]) -> dict[str, Any]:
     }
 
 
+def _cells(bar: Bar, length: timedelta, jobs_url: str) -> Iterator[str]:
+    """Yield the numbers of a bar, each as a link to the jobs that it counts."""
+    start, end = bar.start.isoformat(), (bar.start + length).isoformat()
+    for name in ("dispatched", "succeeded", "failed", "cancelled"):
+        count = getattr(bar, name)
+        if not count or not jobs_url:
+            yield EMPTY if count is None else number(count)
+            continue
+        query = (
+            {"created_at__gte": start, "created_at__lt": end}
+            if name == "dispatched"
+            else {"status__exact": name, "ended_since": start, "ended_until": end}
+        )
+        yield link(f"{jobs_url}?{urlencode(query)}", number(count))
+
+
 def _panel(
     name: str, top: int, height: int, bars: list[Bar], step: float
 ) -> dict[str, Any]:
-    most = nice(max(getattr(bar, name) for bar in bars))
+    # Arrivals share the scale of what succeeded, so that one sees whether the workers keep up.
+    arrivals = [bar.dispatched for bar in bars] if name == "succeeded" else []
+    most = nice(max([*(getattr(bar, name) for bar in bars), *filter(None, arrivals)]))
     labels = {"succeeded": _("Succeeded"), "failed": _("Failed")}
     return {
         "name": name,
@@ -87,6 +107,12 @@ def _panel(
         "height": height,
         "bottom": top + height,
         "most": short(most),
+        "line": "".join(
+            f"{'L' if n and arrivals[n - 1] is not None else 'M'}{_text(LEFT + n * step)} "
+            f"{_text(top + height - height * count / most)}h{_text(step)}"
+            for n, count in enumerate(arrivals)
+            if count is not None
+        ),
         "path": "".join(
             _bar(LEFT + n * step, step, top + height, height * count / most)
             for n, count in enumerate(getattr(bar, name) for bar in bars)
@@ -138,16 +164,24 @@ def _summary(bars: list[Bar]) -> str:
         name: number(sum(getattr(bar, name) for bar in bars))
         for name in ("succeeded", "failed", "cancelled")
     }
-    return (
-        _("%(succeeded)s succeeded, %(failed)s failed, %(cancelled)s cancelled.") % sums
-    )
+    ended = _("%(succeeded)s succeeded, %(failed)s failed, %(cancelled)s cancelled.")
+    return _arrived(bars) + ended % sums
+
+
+def _arrived(bars: list[Bar]) -> str:
+    """Return the beginning of a sentence that says how many jobs arrived, if that is known."""
+    counts = [bar.dispatched for bar in bars if bar.counted]
+    if all(count is None for count in counts):
+        return ""
+    total = number(sum(filter(None, counts)), None in counts)
+    return _("%(count)s dispatched") % {"count": total} + "; "
 
 
 def _told(bar: Bar) -> str:
     if not bar.counted:
         return _("not counted")
     words = {"succeeded": number(bar.succeeded), "failed": number(bar.failed)}
-    return _("%(succeeded)s succeeded, %(failed)s failed") % words
+    return _arrived([bar]) + _("%(succeeded)s succeeded, %(failed)s failed") % words
 
 
 def _text(number: float) -> str:

@@ -6,25 +6,27 @@ figures, of which the functions below make the page's tables.
 
 import logging
 from collections import defaultdict
+from collections.abc import Callable
+from datetime import datetime, timedelta
+from functools import partial
 from http import HTTPStatus
 from typing import Any
-from urllib.parse import urlencode
 
 from django.contrib import messages
-from django.contrib.admin import AdminSite
-from django.contrib.admin.utils import quote
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.db import Error, router
-from django.db.models import Model
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
+from django.utils import timezone
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from django_leasequeue import db
 from django_leasequeue.admin import display
-from django_leasequeue.admin.base import HAS_LIST_OF_CRUMBS, ReadOnlyAdmin, may
+from django_leasequeue.admin.base import HAS_LIST_OF_CRUMBS, Links, ReadOnlyAdmin, may
 from django_leasequeue.admin.charts import Kind, chart
+from django_leasequeue.admin.queues import ask_for_reason
 from django_leasequeue.clock import local_time, span
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.monitoring import (
@@ -34,13 +36,14 @@ from django_leasequeue.monitoring import (
     Figures,
     LastFailure,
     Overview,
+    Problem,
     QueueFigures,
     RunningJob,
     ScheduleFigures,
     WorkerFigures,
     overview,
 )
-from django_leasequeue.states import Status
+from django_leasequeue.states import LIMITED, Status
 
 logger = logging.getLogger("django_leasequeue.admin")
 # Seconds between two refreshes of an open page.
@@ -56,13 +59,22 @@ class DashboardAdmin(ReadOnlyAdmin):
 
     def get_urls(self) -> list[URLPattern]:
         page = self.admin_site.admin_view(self.dashboard)
-        return [path("dashboard/", page, name=NAME), *super().get_urls()]
+        return [
+            path("dashboard/", page, name=NAME),
+            # The name by which the start page links to DashboardEntry.
+            path("dashboard/", page, name=f"{NAME}_changelist"),
+            *super().get_urls(),
+        ]
 
     def dashboard(self, request: HttpRequest) -> HttpResponse:
         """Show the page, or with `?region` only what changes. A POST pauses or resumes a queue."""
         if not self.has_view_permission(request):
             raise PermissionDenied
         if request.method == "POST":
+            if "ask" in request.POST and may(request, "leasequeue.pause_queue"):
+                name = request.POST.get("queue", "")
+                fields = [("verb", "pause"), ("queue", name)]
+                return ask_for_reason(self, request, [name], fields)
             self._pause_or_resume(request)
             return HttpResponseRedirect(reverse(f"{self.admin_site.name}:{NAME}"))
         request.current_app = self.admin_site.name
@@ -78,8 +90,9 @@ class DashboardAdmin(ReadOnlyAdmin):
             }
         status = HTTPStatus.OK
         try:
-            found = overview(router.db_for_write(Job), WINDOW)
-            context |= rows_of(found, Links(self.admin_site, request))
+            using = router.db_for_write(Job)
+            found, now = overview(using, WINDOW), db.database_now(using)
+            context |= rows_of(found, now, Links(self.admin_site, request))
             context["may_pause"] = may(request, "leasequeue.pause_queue")
         except Error:
             logger.exception("The dashboard can't be read.")
@@ -91,8 +104,9 @@ class DashboardAdmin(ReadOnlyAdmin):
     def _pause_or_resume(self, request: HttpRequest) -> None:
         if not may(request, "leasequeue.pause_queue"):
             raise PermissionDenied
-        verbs = {
-            "pause": (Queue.objects.pause, "Paused.", _("“%(name)s” is paused.")),
+        pause = partial(Queue.objects.pause, reason=request.POST.get("reason", ""))
+        verbs: dict[str, tuple[Callable[..., bool], str, str]] = {
+            "pause": (pause, "Paused.", _("“%(name)s” is paused.")),
             "resume": (Queue.objects.resume, "Resumed.", _("“%(name)s” is resumed.")),
         }
         name = request.POST.get("queue", "")
@@ -107,6 +121,19 @@ class DashboardAdmin(ReadOnlyAdmin):
         else:
             text = _("“%(name)s” was so already; nothing was changed.")
             self.message_user(request, text % {"name": name}, messages.WARNING)
+
+
+class DashboardEntry(ReadOnlyAdmin):
+    """Lists the dashboard on the admin's start page and in its sidebar. It has no pages."""
+
+    def get_urls(self) -> list[URLPattern]:
+        return []
+
+    def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
+        """Whether the site has the dashboard, and the user may open it."""
+        site = self.admin_site
+        jobs = site.get_model_admin(Job) if site.is_registered(Job) else None
+        return isinstance(jobs, DashboardAdmin) and jobs.has_view_permission(request)
 
 
 # --- The tables of the page, made of the figures
@@ -127,34 +154,7 @@ DAY = Kind(
 )
 
 
-class Links:
-    """Addresses in the site that shows the page; "" of what the user can't open there."""
-
-    def __init__(self, site: AdminSite, request: HttpRequest) -> None:
-        self._name = site.name
-        self._may = {
-            model
-            for model in (Job, Queue, Schedule, Worker)
-            if site.is_registered(model)
-            and site.get_model_admin(model).has_view_permission(request)
-        }
-
-    def list(self, model: type[Model], **query: Any) -> str:
-        """The list of a model."""
-        if model not in self._may:
-            return ""
-        url = reverse(f"{self._name}:leasequeue_{model._meta.model_name}_changelist")
-        return f"{url}?{urlencode(query)}" if query else url
-
-    def page(self, model: type[Model], pk: Any) -> str:
-        """The page of a row."""
-        if model not in self._may:
-            return ""
-        name = f"{self._name}:leasequeue_{model._meta.model_name}_change"
-        return reverse(name, args=[quote(pk)])
-
-
-def rows_of(found: Overview, links: Links) -> dict[str, Any]:
+def rows_of(found: Overview, now: datetime, links: Links) -> dict[str, Any]:
     """Return the template's context."""
     figures = found.figures
     runs = defaultdict(list)
@@ -163,6 +163,10 @@ def rows_of(found: Overview, links: Links) -> dict[str, Any]:
     workers = _workers(figures.workers, runs, links)
     last = {(one.queue, one.task): one for one in found.last_failures}
     failing = figures.failures[:MOST_FAILING]
+    since = now - timedelta(seconds=figures.window)
+    failed_url = partial(
+        links.list, Job, status__exact=Status.FAILED, ended_since=since.isoformat()
+    )
     return {
         "lists": [
             {"label": model._meta.verbose_name_plural, "url": links.list(model)}
@@ -170,9 +174,19 @@ def rows_of(found: Overview, links: Links) -> dict[str, Any]:
             if links.list(model)
         ],
         "found": figures,
-        "problems": [problem.sentence for problem in found.health.problems],
-        "tiles": _tiles(found),
-        "charts": [chart(HOUR, found.history.hour), chart(DAY, found.history.day)],
+        "queues_url": links.list(Queue),
+        "workers_url": links.list(Worker),
+        "schedules_url": links.list(Schedule),
+        "failed_url": failed_url(),
+        "problems": [_notice(one, links) for one in found.health.problems],
+        "warnings": [_notice(one, links) for one in found.health.warnings],
+        "now": local_time(now),
+        "zone": timezone.get_current_timezone_name(),
+        "tiles": _tiles(found, links, failed_url()),
+        "charts": [
+            chart(HOUR, found.history.hour, links.list(Job)),
+            chart(DAY, found.history.day, links.list(Job)),
+        ],
         "counted_until": found.history.until and local_time(found.history.until),
         "queues": [_queue(one, links) for one in figures.queues],
         "more_queues": figures.more_queues,
@@ -180,7 +194,8 @@ def rows_of(found: Overview, links: Links) -> dict[str, Any]:
         "more_workers": max(0, len(workers) - MOST_WORKERS) + figures.more_workers,
         "more_running": MOST_RUNNING if found.more_running else None,
         "failing": [
-            _failing(one, last.get((one.queue, one.task)), links) for one in failing
+            _failing(one, last.get((one.queue, one.task)), links, failed_url)
+            for one in failing
         ],
         "more_failing": len(figures.failures) - len(failing),
         "schedules": [
@@ -191,26 +206,61 @@ def rows_of(found: Overview, links: Links) -> dict[str, Any]:
     }
 
 
-def _tiles(found: Overview) -> list[dict[str, Any]]:
+def _notice(problem: Problem, links: Links) -> dict[str, str]:
+    """Return a problem or a warning, with the address of the jobs that it is about."""
+    filters = {
+        "age": {"state": "ready"},
+        "workers": {"state": "ready"},
+        "blocked": {"state": "blocked"},
+        "paused": {"status__exact": Status.PENDING.value},
+        "stranded": {"status__exact": Status.RUNNING.value},
+    }.get(problem.kind)
+    about = {
+        key: problem.data[key] for key in problem.data.keys() & {"queue", "worker"}
+    }
+    url = links.list(Job, **about, **filters) if filters and about else ""
+    return {"sentence": problem.sentence, "url": url}
+
+
+def _tiles(found: Overview, links: Links, failed_url: str) -> list[dict[str, Any]]:
     figures = found.figures
     live = sum(worker.is_live for worker in figures.workers)
     ages = figures.oldest_ready.values()
+    ready = {"state": "ready"}
+    if any(one.paused for one in figures.queues):
+        # The tile does not count due jobs of paused queues.
+        ready["queue__in"] = ",".join(one.name for one in figures.queues if one.ready)
     return [
-        {"label": _("Ready"), "value": _sum(figures, "ready")},
+        {
+            "label": _("Ready"),
+            "value": _sum(figures, "ready"),
+            "url": links.list(Job, **ready) if ages else "",
+        },
         {
             "label": _("Oldest ready"),
             "value": span(max(ages)) if ages else display.EMPTY,
         },
-        {"label": _("Running"), "value": _sum(figures, "running")},
+        {
+            "label": _("Blocked"),
+            "value": _sum(figures, "blocked"),
+            "url": links.list(Job, state="blocked"),
+        },
+        {
+            "label": _("Running"),
+            "value": _sum(figures, "running"),
+            "url": links.list(Job, status__exact=Status.RUNNING),
+        },
         {
             "label": _("Live workers"),
             "value": live,
+            "url": links.list(Worker, state="live"),
             "bad": not live and bool(ages),
         },
         {
             "label": _("Failed in the last hour"),
             "value": display.number(figures.failed, figures.failed_more),
             "bad": bool(figures.failed),
+            "url": failed_url,
         },
     ]
 
@@ -225,7 +275,12 @@ def _queue(one: QueueFigures, links: Links) -> dict[str, Any]:
         "ready": display.EMPTY if one.ready is None else _counted(one, "ready"),
         "oldest": display.EMPTY if one.oldest_ready is None else span(one.oldest_ready),
         "waiting": _counted(one, "waiting"),
-        "waiting_url": links.list(Job, **query, status__exact=Status.PENDING.value),
+        "waiting_url": links.list(
+            Job, **query, status__exact=Status.PENDING, blocked__in=f"0,{LIMITED}"
+        ),
+        "ready_url": "" if one.paused else links.list(Job, **query, state="ready"),
+        "blocked_url": links.list(Job, **query, state="blocked"),
+        "workers_url": links.list(Worker, state="live", takes=one.name),
         "blocked": _counted(one, "blocked"),
         "running": _counted(one, "running"),
         "running_url": links.list(Job, **query, status__exact=Status.RUNNING.value),
@@ -285,17 +340,23 @@ def _jobs(jobs: list[RunningJob], links: Links) -> dict[str, Any]:
             for job in jobs[:MOST_JOBS]
         ],
         "more": max(0, len(jobs) - MOST_JOBS),
+        "jobs_url": jobs
+        and links.list(Job, status__exact=Status.RUNNING, worker=jobs[0].worker),
     }
 
 
-def _failing(one: Failures, last: LastFailure | None, links: Links) -> dict[str, Any]:
-    query = {"queue": one.queue, "status__exact": Status.FAILED.value}
+def _failing(
+    one: Failures,
+    last: LastFailure | None,
+    links: Links,
+    failed_url: Callable[..., str],
+) -> dict[str, Any]:
     return {
         "queue": one.queue,
         "task": display.short(one.task),
         "key": f"{one.queue} {one.task}",
         "count": display.number(one.count, one.more),
-        "url": links.list(Job, **query),
+        "url": failed_url(queue=one.queue, task=one.task),
         "last": last
         and {
             "pk": str(last.job),

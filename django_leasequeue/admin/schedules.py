@@ -16,6 +16,7 @@ from django.template.loader import render_to_string
 from django.urls import reverse
 from django.utils.dateformat import format as date_format
 from django.utils.text import Truncator
+from django.utils.timezone import get_current_timezone_name
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
@@ -211,7 +212,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("next firings"))
     def next_firings(self, schedule: Any) -> str:
-        """A table of the next ticks, in the schedule's zone and in UTC."""
+        """A table of the next ticks, in the schedule's zone and in that of the page."""
         start = max(schedule.read_at, scheduled.counted_from(schedule))
         try:
             found = list(preview(schedule.ticks, schedule.tz, start, FIRINGS))
@@ -222,12 +223,16 @@ class ScheduleAdmin(ReadOnlyAdmin):
         firings = [
             {
                 "local": date_format(one.local, _FORM),
-                "utc": date_format(one.at, _FORM),
+                "here": clock.local_time(one.at),
                 "clock_changes": one.clock_changes,
             }
             for one in found
         ]
-        context = {"firings": firings, "tz": schedule.tz}
+        context = {
+            "firings": firings,
+            "tz": schedule.tz,
+            "zone": get_current_timezone_name(),
+        }
         return render_to_string("admin/leasequeue/firings.html", context)
 
     @admin.display(description=gettext_lazy("last jobs"))

@@ -135,12 +135,17 @@ def fitting(rows: QuerySet[Any], column: str, text: str) -> str:
     return clean_text(text, rows.model._meta.get_field(column).max_length)
 
 
+def declared_queues() -> set[str]:
+    """Return the queues that a setting or an imported task names."""
+    return set(_queues_of_tasks()) | raw_queues().keys()
+
+
 def unknown_queues(names: Iterable[str], jobs: QuerySet[Any]) -> list[str]:
     """Return the names that no task, no setting and no job has: likely misspelt.
 
     The tasks have to be imported. Raises the database's errors.
     """
-    known = set(_queues_of_tasks()) | raw_queues().keys()
+    known = declared_queues()
     return [
         name
         for name in names

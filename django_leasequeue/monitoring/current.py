@@ -215,7 +215,7 @@ def queues(
     rows = Job.objects.using(using).order_by()
     lanes, line_due_in = db.lanes_and_lines(rows, sorted(set(only)) or None)
     need_workers = {lane.queue for lane in lanes if lane.due_in <= 0}
-    stored = list(Queue.objects.using(using).annotate(now=NOW).order_by())
+    stored: list[Any] = list(Queue.objects.using(using).annotate(now=NOW).order_by())
     paused = {row.name: row for row in stored if row.is_paused}
     held, (blocked, in_lines) = _running(rows), _blocked(rows)
     running = Counter(job.queue for job in held)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, fields
 from datetime import datetime, timedelta
 from typing import Any, cast
 
-from django.db.models import QuerySet
+from django.db.models import Case, Count, QuerySet, When
 
 from django_leasequeue import db
 from django_leasequeue.fields import NOW
@@ -183,7 +183,8 @@ _PATIENCE = timedelta(minutes=3)
 class Bar(AsDict):
     """The jobs that ended in one bar of a chart, from `start` on.
 
-    `counted`: False if no worker has counted any of that time.
+    `counted`: False if no worker has counted any of that time. `dispatched`: the jobs that
+    arrived in it; None if they were not counted for all its minutes.
     """
 
     start: datetime
@@ -191,6 +192,7 @@ class Bar(AsDict):
     succeeded: int = 0
     failed: int = 0
     cancelled: int = 0
+    dispatched: int | None = None
 
     def as_dict(self) -> dict[str, Any]:
         """Return it as values of JSON: without numbers unless it is counted."""
@@ -214,7 +216,9 @@ def history(using: str) -> History:
     lasting = rows.filter(minute__gte=now - _RETENTION, minute__lt=now).order_by(
         "minute"
     )
-    read = list(lasting.values_list("minute", "succeeded", "failed", "cancelled"))
+    read = list(
+        lasting.values_list("minute", "succeeded", "failed", "cancelled", "dispatched")
+    )
     until = read[-1][0] + MINUTE if read else None
     end = whole_minute(now)
     if until is not None and end - until <= _PATIENCE:
@@ -230,16 +234,19 @@ def history(using: str) -> History:
 
 
 def _bars(
-    read: list[tuple[datetime, int, int, int]],
+    read: list[tuple[datetime, int, int, int, int | None]],
     start: datetime,
     step: timedelta,
     count: int,
 ) -> list[Bar]:
-    sums: dict[int, list[int]] = {}
+    sums: dict[int, list[Any]] = {}
     for minute, *numbers in read:
         number = (minute - start) // step
-        known = sums.setdefault(number, [0, 0, 0])
-        sums[number] = [a + b for a, b in zip(known, numbers, strict=True)]
+        known = sums.setdefault(number, [0, 0, 0, 0])
+        sums[number] = [
+            None if a is None or b is None else a + b
+            for a, b in zip(known, numbers, strict=True)
+        ]
     return [
         Bar(start + n * step, n in sums, *sums.get(n, (0, 0, 0))) for n in range(count)
     ]
@@ -255,6 +262,8 @@ _GRACE = timedelta(seconds=10)
 _MOST_MINUTES, _MOST_KINDS, _MOST_LOOKS = 60, 1000, 1000
 # More of one queue and task in one minute are not counted.
 _MOST_COUNTED = 10_000_000
+# Jobs that are read at once to count arrivals. If there are more, their number stays unknown.
+_MOST_ARRIVALS = 500_000
 # How long a minute's row is kept: a day, and what a chart may begin before it.
 _RETENTION = timedelta(hours=25)
 
@@ -278,6 +287,7 @@ def tally(jobs: QuerySet[Any], tallies: QuerySet[Any]) -> int:
     ]
     minutes = minutes[-max(1, _MOST_LOOKS // max(1, len(kinds))) :]
     counts = _count_minutes(jobs, kinds, minutes)
+    arrivals = _count_arrivals(jobs, minutes)
     tallies.bulk_create(
         [
             tallies.model(
@@ -285,6 +295,7 @@ def tally(jobs: QuerySet[Any], tallies: QuerySet[Any]) -> int:
                 succeeded=counts[minute][Status.SUCCEEDED],
                 failed=counts[minute][Status.FAILED],
                 cancelled=counts[minute][Status.CANCELLED],
+                dispatched=arrivals.get(minute),
             )
             for minute in minutes
         ],
@@ -332,3 +343,27 @@ def _count_minutes(
     for (minute, (status, _, _)), number in zip(asked, numbers, strict=True):
         counts[minute][status] += number
     return counts
+
+
+def _count_arrivals(
+    jobs: QuerySet[Any], minutes: list[datetime]
+) -> dict[datetime, int]:
+    """Return how many jobs were dispatched in each of these consecutive minutes.
+
+    `created_at` has no index, but ids rise with it. So only the newest jobs are read.
+    """
+    start = minutes[0]
+    # Ids of concurrent dispatches are not quite in the order of their times.
+    before = start - _GRACE
+    newest = jobs.order_by("-pk").values_list("pk", "created_at").first()
+    if newest is None or newest[1] < before:
+        return dict.fromkeys(minutes, 0)
+    [(low, _)] = db.key_ranges(jobs, "created_at", [before])
+    if newest[0] - low >= _MOST_ARRIVALS:
+        return {}
+    whens = [When(created_at__lt=at + MINUTE, then=n) for n, at in enumerate(minutes)]
+    new = jobs.filter(pk__range=(low, newest[0]), created_at__gte=start).order_by()
+    by_minute = new.annotate(number=Case(*whens)).values_list("number")
+    with db.force_index(jobs):
+        counts = dict(by_minute.annotate(count=Count("pk")))
+    return {minute: counts.get(n, 0) for n, minute in enumerate(minutes)}

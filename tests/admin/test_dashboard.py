@@ -3,6 +3,7 @@
 import json
 import re
 from datetime import timedelta
+from html import unescape
 
 import pytest
 from django.contrib import admin
@@ -11,6 +12,7 @@ from django.contrib.auth.models import Permission
 from django.db import OperationalError
 from django.test import Client
 from django.urls import path
+from django.utils.html import strip_tags
 
 from django_leasequeue import monitoring
 from django_leasequeue.admin import JobAdmin, dashboard
@@ -18,8 +20,9 @@ from django_leasequeue.db import DatabaseNow, database_now
 from django_leasequeue.models import Job, Queue, Schedule, Tally
 from django_leasequeue.monitoring import current
 from django_leasequeue.monitoring.trends import whole_minute
+from django_leasequeue.states import AWAITS_TURN, LIMITED
 from django_leasequeue.views import MetricsView
-from tests.admin.pages import JOBS, QUEUES, page, statements
+from tests.admin.pages import JOBS, QUEUES, WORKERS, page, statements
 from tests.factories import JobFactory, make_worker
 
 DASHBOARD = f"{JOBS}dashboard/"
@@ -57,7 +60,7 @@ def rows(html, section):
 
 def tiles(html):
     found = re.findall(r"<dt>(.*?)</dt><dd>(.*?)</dd>", html)
-    return dict(found)
+    return {label: strip_tags(value) for label, value in found}
 
 
 def post(client, verb, queue, **more):
@@ -87,10 +90,14 @@ def test_nothing_yet(admin_client):
         "No worker is running, and none has vanished in the last day.",
         "There is no schedule.",
         "leasequeue/dashboard.js",
-        "leasequeue-well",
+        "leasequeue-warnings",
+        "All times are in America/St_Johns.",
     ):
         assert text in html
     assert tiles(html)["Ready"] == tiles(html)["Live workers"] == "0"
+    assert "leasequeue-well" not in html
+    make_worker()
+    assert "leasequeue-well" in page(admin_client, DASHBOARD)
 
 
 def test_queues(admin_client):
@@ -110,11 +117,63 @@ def test_queues(admin_client):
     assert tiles(html) == {
         "Ready": "2",
         "Oldest ready": "2 minutes",
+        "Blocked": "1",
         "Running": "1",
         "Live workers": "1",
         "Failed in the last hour": "0",
     }
-    assert f'href="{JOBS}?queue=mail&amp;status__exact=pending"' in html
+
+
+def test_each_number_leads_to_what_it_counts(admin_client):
+    before = whole_minute(database_now("default")) - timedelta(minutes=2)
+    JobFactory(succeeded=True, created_at=before, finished_at=before)
+    JobFactory(
+        succeeded=True, created_at=DatabaseNow(9000), finished_at=DatabaseNow(9000)
+    )
+    Tally.objects.create(minute=before, succeeded=1, dispatched=1)
+    for queue in ("mail", "a&b", "held"):
+        make_worker(name=queue, queues=[queue])
+        for values in (
+            {},
+            {"scheduled": True},
+            {"blocked": 1, "concurrency_key": "k"},
+            {"blocked": LIMITED, "limits": []},
+            {"blocked": AWAITS_TURN, "limits": []},
+            {"leased": True},
+            {"failed": True},
+            {"failed": True, "task": "other"},
+            {"failed": True, "finished_at": DatabaseNow(-4000)},
+        ):
+            JobFactory(queue=queue, created_at=DatabaseNow(9000), **values)
+    make_worker(last_seen_at=DatabaseNow(-100))
+    Queue.objects.pause("held")
+    html = page(admin_client, DASHBOARD)
+    links = re.findall(r'<a href="([^"]+\?[^"]+)"[^>]*>(\d+)</a>', html)
+    assert len(links) == 29
+    for url, count in links:
+        listed = admin_client.get(unescape(url)).context["cl"]
+        assert len(listed.result_list) == int(count), url
+
+
+def test_a_warning_leads_to_its_jobs(admin_client):
+    make_worker(name="killed", last_seen_at=DatabaseNow(-100))
+    job = JobFactory(leased=True, worker="killed")
+    JobFactory(leased=True, worker="other")
+    html = page(admin_client, DASHBOARD)
+    [url] = re.findall(r'still holds 1 job[^<]*<a href="([^"]+)"', html)
+    assert list(admin_client.get(unescape(url)).context["cl"].result_list) == [job]
+
+
+def test_a_workers_page_begins_with_its_jobs(client, user):
+    url = f"{WORKERS}{make_worker(name='a').pk}/change/"
+    job = JobFactory(leased=True, worker="a", last_attempted_at=DatabaseNow(-5340))
+    JobFactory(leased=True, worker="b")
+    JobFactory(succeeded=True, worker="a")
+    user("view_worker")
+    assert "Runs now" not in page(client, url)
+    user("view_job")
+    html = page(client, url).partition("field-name")[0]
+    assert rows(html, "runs") == [f"{job.pk} tests.tasks.add default 1 h 29 min"]
 
 
 def test_what_is_wrong_comes_first(admin_client):
@@ -269,7 +328,7 @@ def test_no_script_and_no_style_within(admin_client):
 
 
 def test_links_lead_to_it(admin_client):
-    for url in ("/admin/leasequeue/", JOBS, QUEUES):
+    for url in ("/admin/", "/admin/leasequeue/", JOBS, QUEUES):
         assert f'href="{DASHBOARD}">Dashboard</a>' in page(admin_client, url)
 
 
@@ -322,6 +381,13 @@ def test_who_may_pause(client, user):
     assert not Queue.objects.paused().exists()
     logged = LogEntry.objects.order_by("pk").values_list("object_id", "change_message")
     assert list(logged) == [("mail", "Paused."), ("mail", "Resumed.")]
+
+
+def test_it_asks_for_the_reason_of_a_pause(admin_client):
+    asked = admin_client.post(DASHBOARD, {"ask": "", "queue": "mail"})
+    assert b'name="reason"' in asked.content and not Queue.objects.exists()
+    admin_client.post(DASHBOARD, dict(asked.context["hidden_fields"], reason="Down."))
+    assert Queue.objects.paused().get(name="mail").reason == "Down."
 
 
 def test_pausing_alone_shows_nothing(client, user):

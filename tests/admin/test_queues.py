@@ -15,7 +15,7 @@ from tests.factories import JobFactory
 
 def chosen(client, action, *names):
     """Do an action of the list to these queues; return the page that follows."""
-    data = {"action": action, "_selected_action": names}
+    data = {"action": action, "_selected_action": names, "reason": "As planned."}
     return client.post(QUEUES, data, follow=True).content.decode()
 
 
@@ -47,6 +47,7 @@ def test_list_and_page(admin_client):
         re.sub(r"<[^>]+>|\s+", " ", row).split()
         for row in re.findall(r'<tr><td class="action.*?</tr>', html, re.S)
     ]
+    rows = [row for row in rows if row[0] in ("mail", "post")]
     assert [row[:2] for row in rows] == [["mail", "paused"], ["post", "runs"]]
     assert "ann" in rows[0] and "bob" not in rows[0] and "bob" in rows[1]
     html = page(admin_client, f"{QUEUES}mail/change/")
@@ -77,7 +78,31 @@ def test_actions(admin_client):
     assert "Paused." in html
 
 
-def test_to_add_a_queue_is_to_pause_it(admin_client):
+def test_queues_that_were_never_paused(admin_client, settings):
+    """Those of jobs, tasks and settings are listed, and paused once the reason is asked for."""
+    settings.LEASEQUEUE = {"QUEUES": {"of-setting": {}}}
+    JobFactory(queue="of-job", succeeded=True)
+    for name in ("of-job", "of-setting", "default"):
+        assert f'href="{QUEUES}{name}/change/"' in page(admin_client, QUEUES)
+    assert line_of(page(admin_client, f"{QUEUES}of-job/change/"), "state") == "runs"
+    found = f"{QUEUES}?q=OF-"
+    data = {"action": "pause", "_selected_action": "of-job", "select_across": 1}
+    asked = admin_client.post(found, data)
+    assert b'name="reason"' in asked.content and not paused()
+    admin_client.post(found, dict(asked.context["hidden_fields"], reason="Upgrade."))
+    reasons = dict(Queue.objects.paused().values_list("name", "reason"))
+    assert reasons == {"of-job": "Upgrade.", "of-setting": "Upgrade."}
+
+
+def test_nothing_offers_to_add_a_queue(admin_client):
+    assert f"{QUEUES}add/" not in page(admin_client, "/admin/")
+    for url in (QUEUES, f"{QUEUES}add/"):
+        html = page(admin_client, url)
+        assert "Pause a queue" in html and "Add queue" not in html
+    assert '<option value="default">' in html
+
+
+def test_a_queue_is_paused_by_its_name(admin_client):
     JobFactory(queue="MAIL")
     data = {"name": "MAIL", "reason": "The server is down."}
     html = admin_client.post(f"{QUEUES}add/", data, follow=True).content.decode()

@@ -78,7 +78,10 @@ def test_a_schedule_is_made_with_its_firings_shown(admin_client):
         r"<tr>\s*<td>(.*?)</td>\s*<td>(.*?)</td>\s*<td>(.*?)</td>", html, re.S
     )
     assert len(table) == 20
-    assert all("04:30:00 CE" in local and "UTC" in utc for local, utc, _ in table)
+    assert all(
+        "04:30:00 CE" in local and here.endswith(("NST", "NDT"))
+        for local, here, _ in table
+    )
     before = database_now()
     tick(made)
     assert Schedule.objects.get().next_tick > before

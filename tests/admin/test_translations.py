@@ -17,7 +17,7 @@ from tests.scheduling import a_schedule
 # admin that are no words of a language: "id", the value of a column, as JSON has them.
 DATA = re.compile(
     r"\bdata\w*|\btests(\.\w+)+|\badmin\b|\b(UTC|NST|NDT|Id|null|true|false)\b"
-    r"|\bfinished\b|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+    r"|America/St_Johns|\bfinished\b|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 )
 # Of Django's own, which marks it nowhere.
 DJANGOS = {"Search"}
@@ -43,6 +43,12 @@ STATES = (
     "failed",
     "cancelled",
 )
+
+
+@pytest.fixture(autouse=True)
+def no_queues_of_tasks(monkeypatch):
+    """Their names are data, and depend on which tests were imported."""
+    monkeypatch.setattr("django_leasequeue.admin.queues.declared_queues", set)
 
 
 @pytest.fixture
@@ -85,7 +91,9 @@ def rows(admin_user):
     for name in ("data", "data2"):
         Queue.objects.pause(name, by="data", reason="data")
     Queue.objects.resume("data2", by="data")
-    Tally.objects.create(minute=DatabaseNow(-300), succeeded=3, failed=2, cancelled=1)
+    Tally.objects.create(
+        minute=DatabaseNow(-300), succeeded=3, failed=2, cancelled=1, dispatched=7
+    )
     for number, changes in enumerate(
         (
             {},

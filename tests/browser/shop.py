@@ -90,6 +90,7 @@ def _tally(rng):
             minute=minute - timedelta(minutes=ago),
             succeeded=int((4 + 3 * math.sin(ago / 230)) * rng.uniform(0.4, 1.6)),
             failed=int(rng.random() < 0.02),
+            dispatched=round(4 + 3 * math.sin(ago / 230) + math.sin(ago / 3)),
         )
         for ago in range(2, 1440)
     ]

@@ -5,7 +5,7 @@ from selenium.webdriver.common.keys import Keys
 
 from django_leasequeue.admin import dashboard
 from django_leasequeue.db import database_now
-from django_leasequeue.models import Queue, Tally
+from django_leasequeue.models import Tally
 from django_leasequeue.monitoring.trends import MINUTE, whole_minute
 from tests.admin.pages import JOBS
 from tests.factories import JobFactory
@@ -88,11 +88,11 @@ def test_it_says_when_it_is_logged_out(board):
     )
 
 
-def test_a_queue_is_paused_by_a_key(board):
+def test_a_key_opens_the_page_that_pauses_a_queue(board):
     """The button of its row, however often the row was replaced."""
     board.click("#leasequeue-toggle")
     button = '[data-key="verb queue 07"]'
     board.driver.find_element("css selector", button).send_keys(Keys.ENTER)
-    eventually(lambda: Queue.objects.paused().exists())
-    eventually(lambda: "“queue 07” is paused." in board.driver.page_source)
+    eventually(lambda: 'name="reason"' in board.driver.page_source)
+    assert "queue 07" in board.text()
     board.check("the answer")

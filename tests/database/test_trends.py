@@ -66,6 +66,20 @@ def test_minutes_that_are_over():
     assert Tally.objects.count() == 60
 
 
+def test_arrivals(monkeypatch):
+    last = minute(0)
+    for at in (last - 99 * MINUTE, last - MINUTE, last, last, last + 9 * MINUTE):
+        JobFactory(created_at=at)
+    count()
+    bars = history("default").hour
+    found = {bar.start: bar.dispatched for bar in bars if bar.dispatched != 0}
+    assert found == {last - MINUTE: 1, last: 2}
+    Tally.objects.all().delete()
+    monkeypatch.setattr(trends, "_MOST_ARRIVALS", 2)
+    count()
+    assert {bar.dispatched for bar in history("default").day} == {None}
+
+
 def test_each_minute_is_counted_once():
     last = minute(0)
     ended(last, succeeded=True)
@@ -132,7 +146,8 @@ def test_statements():
             assert count() in (1, 2)
         seen_counts.add(len([sql for sql in seen if "SAVEPOINT" not in sql]))
     # The time, the last minute, kinds of three statuses, the counts, the rows, the old ones.
-    assert seen_counts == {8}
+    # For arrivals: the newest job, five to find the first, and the count.
+    assert seen_counts == {15}
 
 
 # --- In the worker

@@ -61,7 +61,7 @@ def test_gaps_and_words():
         ("319.5", "92.5"),
     ]
     assert found["summary"] == "1,200 succeeded, 3 failed, 1 cancelled."
-    assert [row["numbers"] for row in found["rows"]] == [["1,200", "3", "1"]]
+    assert [row["numbers"] for row in found["rows"]] == [["-", "1,200", "3", "1"]]
     texts = [column["text"].partition(": ")[2] for column in found["columns"]]
     assert texts == [
         "not counted",
@@ -69,6 +69,14 @@ def test_gaps_and_words():
         "1,200 succeeded, 3 failed",
         "not counted",
     ]
+
+
+def test_arrivals_are_a_line_on_the_scale_of_what_succeeded():
+    found = chart(HOUR, bars((1, 0, 0, 100), (1, 0, 0, 50), (1,), (1, 0, 0, 0)))
+    succeeded, failed = found["panels"]
+    assert succeeded["most"] == "100" and not failed["line"]
+    assert succeeded["line"] == "M42.0 20.0h92.5L134.5 63.0h92.5M319.5 106.0h92.5"
+    assert found["summary"].startswith("150 or more dispatched; 4 succeeded")
 
 
 def test_nothing_counted():
