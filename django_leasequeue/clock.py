@@ -2,6 +2,7 @@
 
 import math
 import time
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from enum import Enum
 from typing import Any, Final, TypeAlias
@@ -130,3 +131,34 @@ def span(seconds: float) -> str:
         return _("%(days)d d %(hours)d h") % {"days": days, "hours": hours}
     days = (whole + _DAY // 2) // _DAY
     return ngettext("%(n)d day", "%(n)d days", days) % {"n": days}
+
+
+# The upper bounds of a histogram's buckets, in seconds. Stored counts depend on them.
+BOUNDS = (0.005, 0.025, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 900, 3600, 21600)
+
+
+@dataclass(slots=True)
+class Histogram:
+    """Durations in seconds. `counts`: how many are in each bucket of BOUNDS, and above the last."""
+
+    counts: list[int] = field(default_factory=lambda: [0] * (len(BOUNDS) + 1))
+    sum: float = 0.0
+
+    @property
+    def count(self) -> int:
+        """How many durations there are."""
+        return sum(self.counts)
+
+    def merge(self, counts: list[int], seconds: float) -> None:
+        """Add the counts and the sum of another histogram."""
+        self.counts = [a + b for a, b in zip(self.counts, counts, strict=True)]
+        self.sum += seconds
+
+    def quantile(self, part: float) -> float | None:
+        """Estimate a quantile, such as 0.95, as Prometheus does; None without durations."""
+        rank, lower = part * self.count, 0.0
+        for upper, count in zip(BOUNDS, self.counts, strict=False):
+            if count and rank <= count:
+                return lower + (upper - lower) * rank / count
+            rank, lower = rank - count, upper
+        return lower if self.count else None

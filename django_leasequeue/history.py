@@ -517,13 +517,24 @@ def progress(job: Any) -> Iterator[Event]:
     )
 
 
+def run_time(job: Any) -> timedelta | None:
+    """Return how long the last run of a finished job took; None if it never ran."""
+    claimed_at = job.last_attempted_at
+    if claimed_at is None:
+        return None
+    if job.run_started_at is not None and job.run_started_at >= claimed_at:
+        return timedelta(seconds=job.run_seconds)
+    # Workers of release 0.1.0 store no run time, nor does a worker that dies.
+    return job.finished_at - claimed_at
+
+
 def ended(job: Any) -> Iterator[Event]:
     """Yield the end of a job that has ended, unless its events have that already."""
     if job.finished_at is None:
         return
-    ran = job.last_attempted_at and job.finished_at - job.last_attempted_at
+    ran = run_time(job)
     words = {
-        "span": span(ran.total_seconds()) if ran else "",
+        "span": "" if ran is None else span(ran.total_seconds()),
         "attempts": job.attempts,
         "max": job.max_attempts,
     }

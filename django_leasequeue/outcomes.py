@@ -67,3 +67,13 @@ class Released:
 
 
 Outcome = Succeeded | Failed | RetryLater | Snoozed | Cancelled | Released
+# What metrics and traces call the outcomes. None stands for one that was refused.
+NAMES: dict[type, str] = {
+    Succeeded: "succeeded",
+    Failed: "failed",
+    RetryLater: "retried",
+    Snoozed: "snoozed",
+    Cancelled: "cancelled",
+    Released: "released",
+    type(None): "lost",
+}

@@ -10,6 +10,13 @@ job_started = Signal()
 # Sent in a thread beside the jobs, by the process that ran the job; if that was killed at the
 # job's timeout, by another of the same supervisor.
 job_settled = Signal()
+# sender: Job; kwargs: jobs (a list of the new jobs), dispatched_by, using. Sent once for a dispatch
+# or a batch, in the caller's thread, after the commit.
+job_dispatched = Signal()
+# sender: Worker; kwargs: worker (its name), using. Sent in each process that runs jobs, before its
+# first claim and after its last outcome.
+worker_started = Signal()
+worker_stopped = Signal()
 # sender: Schedule; kwargs: schedule, tick (firing.ScheduledTick). Sent before a tick becomes a
 # job, once, in the transaction that makes it: see docs/schedules.md. Not robustly: an error
 # keeps the tick from becoming a job, until it raises no more.

@@ -1,4 +1,4 @@
-"""Answer monitoring systems with the queue's health and figures as JSON. See docs/operations.md.
+"""Answer monitoring systems with the queue's health and figures. See docs/monitoring.md.
 
 Only for users who may see jobs in the admin, and for requests with the token that the project's
 URLs name.
@@ -6,6 +6,7 @@ URLs name.
 
 import logging
 from http import HTTPStatus
+from importlib.util import find_spec
 from typing import Any
 
 from django.contrib.auth.decorators import login_not_required
@@ -58,13 +59,18 @@ class MonitoringView(View):
         return super().dispatch(request, *args, **kwargs)
 
     def get(self, request: HttpRequest) -> HttpResponse:
-        """Answer in JSON, with status 503 if the database can't be asked."""
+        """Answer, with status 503 if the database can't be asked."""
         database = self.database or router.db_for_write(Job)
         try:
-            answer, status = self.answer(database)
+            return self._respond(request, database)
         except Error:
             logger.exception("The database %r could not be asked.", database)
-            answer, status = {"status": "unknown"}, HTTPStatus.SERVICE_UNAVAILABLE
+            return JsonResponse(
+                {"status": "unknown"}, status=HTTPStatus.SERVICE_UNAVAILABLE
+            )
+
+    def _respond(self, request: HttpRequest, database: str) -> HttpResponse:
+        answer, status = self.answer(database)
         return JsonResponse(answer, status=status)
 
     def answer(self, database: str) -> tuple[dict[str, Any], HTTPStatus]:
@@ -95,9 +101,32 @@ class HealthView(MonitoringView):
 
 
 class MetricsView(MonitoringView):
-    """All that the dashboard shows; `window`: for how many seconds failures are counted."""
+    """All that the dashboard shows as JSON, or metrics for Prometheus if the request asks so.
+
+    `window`: for how many seconds failures are counted in the JSON.
+    """
 
     window = 3600.0
 
     def answer(self, database: str) -> tuple[dict[str, Any], HTTPStatus]:
         return overview(database, self.window).as_dict(), HTTPStatus.OK
+
+    def _respond(self, request: HttpRequest, database: str) -> HttpResponse:
+        if not _is_scrape(request):
+            return super()._respond(request, database)
+        if find_spec("prometheus_client") is None:
+            text = 'For this format, install "django-leasequeue[prometheus]".'
+            logger.error(text)
+            return HttpResponse(text, "text/plain", status=HTTPStatus.NOT_ACCEPTABLE)
+        from django_leasequeue.monitoring import prometheus
+
+        return HttpResponse(prometheus.exposition(database), prometheus.CONTENT_TYPE)
+
+
+def _is_scrape(request: HttpRequest) -> bool:
+    # Many clients that want JSON accept text/plain too, but name no version of it.
+    accepted = request.headers.get("Accept", "").replace(" ", "")
+    formats = ("application/openmetrics-text", "text/plain;version=")
+    return request.GET.get("format") == "prometheus" or any(
+        one in accepted for one in formats
+    )

@@ -81,6 +81,7 @@ STATEMENTS = _files(
     "retry",
     "retry_now",
     "runner",
+    "runs",
     "schedule_changes",
     "schedule_plans",
     "settle",
@@ -110,7 +111,13 @@ PER_DATABASE = _files(
 # What SQLite skips or can't show, and one server is enough for: pools, sessions and their limits,
 # and a transaction that goes on after a statement was refused.
 ON_POSTGRES = _files(
-    "database", "change", "database_limits", "locks_refusals", "pool", "sessions"
+    "database",
+    "change",
+    "database_limits",
+    "locks_refusals",
+    "pool",
+    "sessions",
+    "tracing",
 )
 # Parts of a worker that call the statements tested above. Their code is the same for MySQL and
 # MariaDB, so the usual run has them on MariaDB, whose time zone and locks show more.

@@ -193,8 +193,9 @@ def _fit(text: str) -> str:
 
 # --- Hiding data: what a task hides, and all of it from users who may not see arguments
 
-# Arguments, meta and result of a job. Errors, events and progress are hidden in part.
-DATA = ("args", "kwargs", "next_args", "next_kwargs", "meta", "result")
+# What a job was given and returned; the baggage of a trace may be private too. Errors, events and
+# progress are hidden in part.
+DATA = ("args", "kwargs", "next_args", "next_kwargs", "meta", "result", "trace_context")
 _SAYING = ("message", "traceback")
 # Columns that no filter in the address of a list may name: by it, a user who may not see them could
 # guess what they hold.

@@ -24,7 +24,7 @@ from django_leasequeue.admin.display import EMPTY, json_text, pretty, sentence
 from django_leasequeue.clock import local_time, span
 from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import has_expired, holds, with_window
-from django_leasequeue.history import LONGEST_RESULT
+from django_leasequeue.history import LONGEST_RESULT, run_time
 from django_leasequeue.jobs import dependencies
 from django_leasequeue.models import GroupWait, Job, Step
 from django_leasequeue.states import (
@@ -77,10 +77,11 @@ def timing(job: JobRow) -> Any:
     if ended is None:
         return EMPTY
     title = _("ended %(at)s") % {"at": local_time(ended)}
-    if began is None:
+    took = run_time(job)
+    if took is None:
         return _time_span(ended, _("never ran"), title)
     return _time_span(
-        ended, _("took %(span)s") % {"span": _between(began, ended)}, title
+        ended, _("took %(span)s") % {"span": _between(ended - took, ended)}, title
     )
 
 

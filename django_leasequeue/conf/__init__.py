@@ -8,6 +8,7 @@ settings.py has the keys, with their defaults and what they may hold.
 from collections.abc import Collection, Iterator
 from difflib import get_close_matches
 from functools import lru_cache
+from importlib import import_module
 from typing import Any, Generic, TypeVar
 
 from django.conf import settings as project
@@ -110,6 +111,17 @@ class Conf:
     max_errors = _Project[int]("MAX_ERRORS")
     # Whether a dispatch runs its job itself, for development.
     immediate = _Project[bool]("IMMEDIATE")
+    # Whether dispatches and runs make OpenTelemetry spans.
+    tracing = _Project[bool]("TRACING")
+    # A run that starts so many seconds after its dispatch begins a new trace, with a link.
+    trace_link_after = _Project[float]("TRACE_LINK_AFTER")
+
+    @property
+    def tracer(self) -> Any:
+        """The module monitoring.tracing; None unless TRACING is on, since it needs an extra."""
+        if of_project("TRACING"):
+            return import_module("django_leasequeue.monitoring.tracing")
+        return None
 
     def problems(self) -> list[WrongSetting]:
         """Return all that is wrong with LEASEQUEUE, in the order it is written."""

@@ -7,6 +7,7 @@ returns a project's value in the form that the package uses, or raises WrongSett
 from collections.abc import Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
+from importlib import import_module
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -129,6 +130,23 @@ class Flag:
 
 
 @dataclass(frozen=True, slots=True)
+class Tracing:
+    """True or False; True needs OpenTelemetry."""
+
+    default: bool = False
+
+    def read(self, where: str, value: Any) -> bool:
+        if Flag(self.default).read(where, value):
+            try:
+                import_module("opentelemetry.trace")
+            except ImportError as error:
+                message = f"{where} is True, but OpenTelemetry is not installed."
+                hint = 'Install "django-leasequeue[opentelemetry]".'
+                raise WrongSetting("E004", message, hint) from error
+        return value
+
+
+@dataclass(frozen=True, slots=True)
 class Backoff:
     """One of the objects of `django_leasequeue.backoff`, or a callable."""
 
@@ -213,6 +231,7 @@ Setting = (
     | WholeOrNone
     | QueueRates
     | Flag
+    | Tracing
     | Backoff
     | Names
     | Retention
@@ -290,6 +309,10 @@ SETTINGS: dict[str, Setting] = {
     "MAX_RESULT_BYTES": Whole(2**20, minimum=4),
     # An entry is at most 45 KB, so a row's errors stay below half a megabyte.
     "MAX_ERRORS": Whole(10, minimum=1),
+    # Off, since another library may have installed OpenTelemetry.
+    "TRACING": Tracing(),
+    # A trace that spans more than some minutes is hard to read, and some stores split it.
+    "TRACE_LINK_AFTER": Duration(300.0),
     # For development only, since every dispatch waits for its job.
     "IMMEDIATE": Flag(False),
 }

@@ -40,7 +40,7 @@ _EXPIRES_IN = """
 # The columns of a ClaimedRow but for the last two, which the claim changes.
 _COLUMNS = f"""
     priority, run_at, concurrency_limit, limits, timeout, {_EXPIRES_IN},
-    id, queue, task, args, kwargs,
+    trace_context, id, queue, task, args, kwargs,
     meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
 """
 
@@ -136,6 +136,8 @@ UPDATE leasequeue_job FORCE INDEX (PRIMARY) SET
     attempts = attempts + 1,
     result = CASE id {{cases}} END,
     finished_at = UTC_TIMESTAMP(6),
+    run_started_at = last_attempted_at + INTERVAL (CASE id {{delays}} END) MICROSECOND,
+    run_seconds = CASE id {{lengths}} END / 1e6,
     last_token = processing_token,
     processing_token = NULL,
     processing_until = NULL

@@ -31,7 +31,7 @@ _EXPIRES_IN = """
 # The columns of a ClaimedRow but for the last two, which the claim changes.
 _COLUMNS = f"""
     priority, DATE_PART('epoch', run_at), concurrency_limit, limits, timeout, {_EXPIRES_IN},
-    id, queue, task, args, kwargs,
+    trace_context, id, queue, task, args, kwargs,
     meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
 """
 
@@ -158,6 +158,9 @@ UPDATE leasequeue_job SET
     attempts = attempts + 1,
     result = COALESCE(%(result)s::text, %(results)s::jsonb ->> id::text),
     finished_at = STATEMENT_TIMESTAMP(),
+    run_started_at = last_attempted_at
+        + (%(times)s::jsonb -> id::text ->> 0)::float8 * INTERVAL '1 microsecond',
+    run_seconds = (%(times)s::jsonb -> id::text ->> 1)::float8 / 1000000,
     last_token = processing_token,
     processing_token = NULL,
     processing_until = NULL

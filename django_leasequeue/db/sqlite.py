@@ -12,7 +12,7 @@ _EXPIRES_IN = """
 # The columns of a ClaimedRow but for the last two, which the claim changes.
 _COLUMNS = f"""
     priority, run_at, concurrency_limit, limits, timeout, {_EXPIRES_IN},
-    id, queue, task, args, kwargs,
+    trace_context, id, queue, task, args, kwargs,
     meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
 """
 # SQLite counts milliseconds; the zeros keep all stored texts of one length, so that they compare
@@ -158,10 +158,14 @@ UPDATE leasequeue_job NOT INDEXED SET
     attempts = attempts + 1,
     result = COALESCE(%(result)s, JSON_EXTRACT(%(results)s, '$."' || id || '"')),
     finished_at = {_NOW},
+    run_started_at = STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f000',
+        JULIANDAY(last_attempted_at) + JSON_EXTRACT(times, '$[0]') / 1000 / 864e5),
+    run_seconds = JSON_EXTRACT(times, '$[1]') / 1e6,
     last_token = processing_token,
     processing_token = NULL,
     processing_until = NULL
-WHERE id IN (SELECT value FROM JSON_EACH(%(ids)s))
+FROM (SELECT CAST(key AS INTEGER) AS job, value AS times FROM JSON_EACH(%(times)s))
+WHERE id = job
     AND processing_token IN (SELECT value FROM JSON_EACH(%(tokens)s))
     AND claims = %(claims)s AND status = 'running' AND NOT rerun
     AND (%(token_only)s OR processing_until >

@@ -82,6 +82,7 @@ class ClaimedRow(NamedTuple):
     timeout: float | None
     # Seconds; None if the job does not expire, or has started before.
     expires_in: float | None
+    trace_context: str | None
     id: int
     queue: str
     task: str
@@ -367,6 +368,7 @@ class _RowsChanged(Exception):
 def settle(
     rows: QuerySet[Any],
     results: Mapping[int, str | None],
+    times: Mapping[int, tuple[int, int] | None],
     tokens: Iterable[UUID],
     claims: int,
     buffer: float,
@@ -383,7 +385,7 @@ def settle(
     job's own, not another of the group. `buffer`: seconds that the leases must still last, unless
     `token_only`, for which the transaction has to keep all others out. `in_block`: whether the
     transaction at hand was begun for this call alone, so that an error may spoil it; any other is
-    spared by a savepoint.
+    spared by a savepoint. `times`: by job, see ClaimedJob.microseconds().
     """
     connection = transaction.get_connection(rows.db)
     texts = set(results.values())
@@ -397,7 +399,8 @@ def settle(
         "token_only": token_only,
     }
     if connection.vendor == "mysql":
-        return _settle_in_two(rows, results, held, in_block)
+        return _settle_in_two(rows, results, times, held, in_block)
+    held["times"] = json.dumps(times)
     # Characters as they are: not every encoding of a database has one for each escape.
     written = (
         {"result": None, "results": json.dumps(results, ensure_ascii=False)}
@@ -414,6 +417,7 @@ def settle(
 def _settle_in_two(
     rows: QuerySet[Any],
     results: Mapping[int, str | None],
+    times: Mapping[int, tuple[int, int] | None],
     held: dict[str, Any],
     in_block: bool,
 ) -> list[int]:
@@ -428,6 +432,10 @@ def _settle_in_two(
             texts = {f"result_{pk}": results[pk] for pk in ids}
             cases = " ".join(f"WHEN {pk} THEN %(result_{pk})s" for pk in ids)
             sql = _text("SETTLE", rows).replace("{cases}", cases)
+            pairs = [(pk, times[pk] or ("NULL", "NULL")) for pk in ids]
+            for place, name in enumerate(("{delays}", "{lengths}")):
+                whens = (f"WHEN {pk} THEN {pair[place]}" for pk, pair in pairs)
+                sql = sql.replace(name, " ".join(whens))
             with connection.cursor() as cursor:
                 cursor.execute(sql, {**held, **texts, "ids": _ids(ids, connection)})
                 if cursor.rowcount != len(ids):

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, assert_never
 from django.db.models import (
     Case,
     F,
+    FloatField,
     Func,
     QuerySet,
     SmallIntegerField,
@@ -157,28 +158,45 @@ def progress_of(group: list[tuple[ClaimedJob, Outcome]]) -> Any:
     return _by_job({job.id: job.unstored_progress for job, _ in group})
 
 
+def run_times_of(group: list[tuple[ClaimedJob, Outcome]]) -> dict[str, Any]:
+    """Return the columns for the start and the length of these runs; none if no job ran."""
+    starts, lengths = {}, {}
+    for job, _ in group:
+        if times := job.microseconds():
+            starts[job.id] = job.claimed_at + timedelta(microseconds=times[0])
+            lengths[job.id] = times[1] / 1e6
+    if not starts:
+        return {}
+    return {
+        "run_started_at": _ValueByKey(starts, UTCDateTimeField()),
+        "run_seconds": _ValueByKey(lengths, FloatField()),
+    }
+
+
 def _by_job(texts: dict[int, str | None]) -> Any:
     """Return one expression for the texts of jobs by id; a text that is None becomes NULL."""
     if len(set(texts.values())) > 1:
-        return _TextByKey(texts)
+        return _ValueByKey(texts, TextField())
     [text] = set(texts.values())
     return None if text is None else Value(text, output_field=TextField())
 
 
-class _TextByKey(Func):
-    """The text that belongs to the row's primary key, else NULL.
+class _ValueByKey(Func):
+    """The value that belongs to the row's primary key, else NULL.
 
     Django takes longer to compile a When() than a worker takes to run a short job.
     """
 
-    def __init__(self, texts: dict[int, str | None]) -> None:
-        super().__init__(F("pk"), output_field=TextField())
-        self._texts = {pk: text for pk, text in texts.items() if text is not None}
+    def __init__(self, values: dict[int, Any], field: Any) -> None:
+        super().__init__(F("pk"), output_field=field)
+        self._values = {pk: value for pk, value in values.items() if value is not None}
 
     def as_sql(self, compiler: Any, connection: Any, *_: Any, **__: Any) -> Any:
         key, _ = compiler.compile(self.source_expressions[0])
-        cases = " ".join(f"WHEN {int(pk)} THEN %s" for pk in self._texts)
-        return f"CASE {key} {cases} END", [*self._texts.values()]
+        cases = " ".join(f"WHEN {int(pk)} THEN %s" for pk in self._values)
+        prepare = self.output_field.get_db_prep_value
+        values = [prepare(value, connection) for value in self._values.values()]
+        return f"CASE {key} {cases} END", values
 
 
 # What follows a run without an outcome, and what ends or restarts a job

@@ -312,6 +312,7 @@ def _jobs(
         values: tuple[Any, ...] = (*row[_FIRST:], worker, token, lease, buffer, sent_at)
         job = ClaimedJob(*values)
         job.timeout = row.timeout
+        job.due_at, job.trace_context = row.run_at, row.trace_context
         if row.expires_in is not None:
             job.start_by = sent_at + row.expires_in
         if row.limits is not None:

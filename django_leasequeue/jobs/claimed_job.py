@@ -2,7 +2,8 @@
 
 import os
 import time
-from collections import defaultdict
+from bisect import bisect_left
+from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -11,11 +12,14 @@ from uuid import UUID
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import clock, db
+from django_leasequeue.clock import BOUNDS, Histogram
 from django_leasequeue.fields import read_json
 from django_leasequeue.states import Status
 
 # Of a job: its `lease`, `buffer` and `renewed_at`.
 LeaseTerms = tuple[float, float, float]
+# Without a zone, as MySQL and SQLite return their times, which are in UTC.
+_EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001
 
 
 @dataclass(slots=True, eq=False)
@@ -64,6 +68,12 @@ class ClaimedJob:
     unstored_progress: str | None = None
     # The column `limits`: None unless it has a rate or several concurrency keys.
     limits: Any = None
+    # The columns `run_at` and `trace_context`, as the driver returned them.
+    due_at: float | str | datetime | None = None
+    trace_context: str | None = None
+    # When its run began, and how long it took; None until then.
+    began_at: float | None = None
+    seconds: float | None = None
 
     @property
     def errors(self) -> list[dict[str, Any]]:
@@ -80,6 +90,30 @@ class ClaimedJob:
         """Whether a write would still be accepted, as far as this process knows."""
         return clock.now() < self.renewed_at + self.lease - self.buffer
 
+    @property
+    def waited(self) -> float | None:
+        """Seconds from when the job was due to the start of its run; None if that is unknown."""
+        due = self.due_at
+        if due is None or self.began_at is None:
+            return None
+        if isinstance(due, str):
+            due = datetime.fromisoformat(due)
+        if isinstance(due, datetime):
+            due = (due - _EPOCH).total_seconds()
+        waited = self.claimed_at.timestamp() - due + self.began_at - self.received_at
+        return waited if waited > 0 else 0.0
+
+    def end_run(self) -> None:
+        """Record how long the run took, if it began and that is not recorded yet."""
+        if self.began_at is not None and self.seconds is None:
+            self.seconds = clock.now() - self.began_at
+
+    def microseconds(self) -> tuple[int, int] | None:
+        """Return the time from the claim to the run's start, and the run's length, if it ran."""
+        if self.began_at is None or self.seconds is None:
+            return None
+        return int((self.began_at - self.received_at) * 1e6), int(self.seconds * 1e6)
+
     def database_time(self) -> datetime:
         """Return the database's present time, computed from the claim's without a query.
 
@@ -88,6 +122,40 @@ class ClaimedJob:
         """
         elapsed = clock.now() - self.received_at
         return (self.claimed_at + timedelta(seconds=elapsed)).astimezone(UTC)
+
+
+@dataclass(slots=True)
+class RunStats:
+    """Some runs: how many had each outcome, how long they waited, and how long they took."""
+
+    outcomes: Counter[str] = field(default_factory=Counter)
+    wait: Histogram = field(default_factory=Histogram)
+    run: Histogram = field(default_factory=Histogram)
+
+    def add(self, outcome: str, waited: float | None, seconds: float) -> None:
+        """Count one run."""
+        self.outcomes[outcome] += 1
+        self.run.counts[bisect_left(BOUNDS, seconds)] += 1
+        self.run.sum += seconds
+        if waited is not None:
+            self.wait.counts[bisect_left(BOUNDS, waited)] += 1
+            self.wait.sum += waited
+
+    def as_stored(self) -> dict[str, Any]:
+        """Return the numbers as JSON values."""
+        # Binary fractions add up exactly in any order. A sum that fell by a rounding error would
+        # look like a restart to Prometheus.
+        return {
+            "outcomes": self.outcomes,
+            "wait": [self.wait.counts, round(self.wait.sum * 1024**2) / 1024**2],
+            "run": [self.run.counts, round(self.run.sum * 1024**2) / 1024**2],
+        }
+
+    def merge(self, stored: dict[str, Any]) -> None:
+        """Add what as_stored() has returned for other runs."""
+        self.outcomes.update(stored["outcomes"])
+        self.wait.merge(*stored["wait"])
+        self.run.merge(*stored["run"])
 
 
 def terms_of(jobs: list[ClaimedJob]) -> dict[LeaseTerms, list[int]]:

@@ -10,6 +10,7 @@ the index entry: a locking read through the dedup index locks them the other way
 deadlocks on InnoDB.
 """
 
+import logging
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -31,6 +32,7 @@ from django_leasequeue.jobs.insert import (
     store_expiries,
     store_group_waits,
 )
+from django_leasequeue.signals import job_dispatched
 from django_leasequeue.states import AWAITS_JOBS
 from django_leasequeue.tasks.job_spec import Place, PreparedJob
 
@@ -46,6 +48,7 @@ Key = tuple[str, str]
 # Where in the batch each dedup id is wanted, in order.
 Places = dict[Key, list[int]]
 Holders = dict[Key, Any]
+logger = logging.getLogger("django_leasequeue.jobs")
 
 
 def _left(deadline: float) -> float:
@@ -59,12 +62,18 @@ def dispatch(rows: QuerySet[Any], wanted: PreparedJob) -> tuple[Any, DispatchOut
     Raises DedupConflict or DispatchConflict, and IntegrityError for a violation of anything
     but the dedup constraint, such as a sequence that a restore left behind.
     """
+    if _is_observed():
+        return _observed(rows, [wanted], lambda: [_store(rows, wanted)])[0]
+    return _store(rows, wanted)
+
+
+def _store(rows: QuerySet[Any], wanted: PreparedJob) -> tuple[Any, DispatchOutcome]:
     if wanted.after_group is not None or wanted.follows or wanted.supersedes:
         # The row of its wait is written, and older jobs are cancelled, in the same transaction.
-        return dispatch_many(rows, [wanted])[0]
+        return _store_many(rows, [wanted])[0]
     if wanted.expires is not None:
         # So is the check of its expiry.
-        return dispatch_many(rows, [wanted])[0]
+        return _store_many(rows, [wanted])[0]
     if wanted.sqlite_problem and not db.has_row_locks(rows):
         raise ValueError(wanted.sqlite_problem)
     if wanted.dedup is None:
@@ -149,6 +158,14 @@ def dispatch_many(
     """
     if not wanted:
         return []
+    if _is_observed():
+        return _observed(rows, wanted, partial(_store_many, rows, wanted))
+    return _store_many(rows, wanted)
+
+
+def _store_many(
+    rows: QuerySet[Any], wanted: list[PreparedJob]
+) -> list[tuple[Any, ...]]:
     for one in wanted:
         if one.sqlite_problem and not db.has_row_locks(rows):
             raise ValueError(one.sqlite_problem)
@@ -420,6 +437,40 @@ def _conflict(wanted: list[PreparedJob], why: str) -> DispatchConflict:
     if others:
         why += f" (that id, or one of the {others} others of its batch)"
     return DispatchConflict(first.rules.id, first.values["queue"], why)
+
+
+# The span, the signal and the log lines of a dispatch
+
+
+def _is_observed() -> bool:
+    return bool(
+        conf.tracing or job_dispatched.receivers or logger.isEnabledFor(logging.DEBUG)
+    )
+
+
+def _observed(
+    rows: QuerySet[Any], wanted: list[PreparedJob], store: Callable[[], list[Any]]
+) -> list[Any]:
+    """Call `store()` in a span, and announce the new jobs once they are committed."""
+    done = conf.tracer.dispatch(wanted, store) if conf.tracing else store()
+    by_origin: dict[str | None, list[Any]] = {}
+    for one, (job, outcome) in zip(wanted, done, strict=True):
+        if outcome is DispatchOutcome.ADDED:
+            by_origin.setdefault(one.dispatched_by, []).append(job)
+
+    def announce() -> None:
+        for origin, jobs in by_origin.items():
+            for job in jobs:
+                facts = {"job_id": job.pk, "task": job.task, "queue": job.queue}
+                facts["dispatched_by"] = origin
+                logger.debug("Job %s (%s) is dispatched", job.pk, job.task, extra=facts)
+            job_dispatched.send_robust(
+                rows.model, jobs=jobs, dispatched_by=origin, using=rows.db
+            )
+
+    if by_origin and not db.on_commit(announce, using=rows.db):
+        announce()
+    return done
 
 
 # The setting IMMEDIATE, for development

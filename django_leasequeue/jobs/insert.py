@@ -193,6 +193,8 @@ def _columns(wanted: PreparedJob, suppressed: int = 0) -> dict[str, Any]:
         columns["timeout"] = wanted.timeout
     if wanted.expires is not None:
         columns["expires_at"] = wanted.expires_at
+    if wanted.trace_context is not None:
+        columns["trace_context"] = wanted.trace_context
     if suppressed:
         columns |= {"suppressed": suppressed, "last_suppressed_at": _NOW}
     return columns

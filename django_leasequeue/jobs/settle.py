@@ -27,6 +27,7 @@ from django_leasequeue.jobs.changes import (
     columns_of,
     progress_of,
     results_of,
+    run_times_of,
 )
 from django_leasequeue.jobs.claimed_job import ClaimedJob, read_leases, why_lost
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater, Succeeded
@@ -145,6 +146,7 @@ def _settle_plain(
                 db.settle,
                 rows,
                 results,
+                {job.id: job.microseconds() for job, _ in group if job.id in results},
                 # Neighbours mostly share one token object, and hashing a UUID is slow.
                 {token for token, _ in groupby(job.token for job, _ in group)},
                 claims,
@@ -267,6 +269,7 @@ def _grouped(
             columns["result"] = results_of(group)
         if has_progress and not asked.rerun:  # a rerun starts without progress
             columns["progress"] = progress_of(group)
+        columns |= run_times_of(group)
         yield columns, [job for job, _ in group]
 
 

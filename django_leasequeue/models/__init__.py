@@ -4,7 +4,7 @@ from django_leasequeue.models.job import Dependency, GroupWait, Job, Slots, Step
 from django_leasequeue.models.line import WaitingJob, WaitingLine
 from django_leasequeue.models.queue import Queue
 from django_leasequeue.models.schedule import Schedule
-from django_leasequeue.models.worker import Duty, Tally, Worker
+from django_leasequeue.models.worker import Duty, RunCount, Tally, Worker
 
 __all__ = [
     "Dependency",
@@ -12,6 +12,7 @@ __all__ = [
     "GroupWait",
     "Job",
     "Queue",
+    "RunCount",
     "Schedule",
     "Slots",
     "Step",

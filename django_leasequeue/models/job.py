@@ -154,6 +154,13 @@ class Job(models.Model):
     # From then on the job can't start, unless it has started before. A new round empties it.
     expires_at = UTCDateTimeField(_("expires at"), null=True)
 
+    # When the last run with a stored outcome began, and how long it took. A job may wait in its
+    # worker after the claim, and so may its outcome before the settle.
+    run_started_at = UTCDateTimeField(_("run started at"), null=True)
+    run_seconds = models.FloatField(_("run time in seconds"), null=True)
+    # OpenTelemetry's headers of its dispatch; null without the setting TRACING.
+    trace_context = JSONTextField(_("trace context"), null=True)
+
     objects: ClassVar[JobManager] = JobManager()
 
     class Meta:

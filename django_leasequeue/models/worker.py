@@ -1,6 +1,7 @@
-"""Tables about workers: Worker (live ones), Duty (work for one of them), Tally (for charts)."""
+"""Tables about workers: Worker (live ones), Duty (work for one of them), and their counts."""
 
 from typing import TYPE_CHECKING, ClassVar, Self
+from uuid import uuid4
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
@@ -57,6 +58,24 @@ class Tally(models.Model):
 
     def __str__(self) -> str:
         return str(self.minute)
+
+
+class RunCount(models.Model):
+    """Outcomes, wait times and run times by queue and task: see monitoring/runs.py."""
+
+    key = ExactCharField(max_length=36, primary_key=True, default=uuid4)
+    # "report" for what one worker has added; for sums of reports "total", "hour" or "day".
+    kind = ExactCharField(max_length=8, default="report")
+    # When the report was stored, or the period of the sum began.
+    start = UTCDateTimeField()
+    # A list of [queue, task, numbers].
+    counts = JSONTextField(default=list)
+
+    class Meta:
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return str(self.key)
 
 
 # Seconds after its last heartbeat for which a worker counts as live: six of its beats.

@@ -156,6 +156,8 @@ class PreparedJob:
     expires: datetime | timedelta | None = None
     # Why SQLite can't take it, if so.
     sqlite_problem: str | None = None
+    # The column of that name; set by monitoring/tracing.py.
+    trace_context: dict[str, Any] | None = None
 
     @property
     def expires_at(self) -> Any:

@@ -207,6 +207,7 @@ class InlineWorker:
         outcome: Outcome | None = None
         if not context.is_dead:
             begin = partial(self._begin, run)
+            job.began_at = run.started_at
             if run.task is not None and run.task.atomic:
                 # On the jobs' database the task has an atomic block of its own.
                 with repairing_transactions(but=self._using):
@@ -226,9 +227,9 @@ class InlineWorker:
                 job.token, [job.id], death="as the test asked", alone=True
             )
             return CRASHED
+        job.end_run()
         if settled is None:
             settled = self._jobs.settle([(job, outcome)])[0]
-        run.ended_at = now()
         return callbacks.run_ended(run, outcome, settled)
 
     def _begin(self, run: Run) -> None:
@@ -240,6 +241,7 @@ class InlineWorker:
     ) -> Callable[[ClaimedJob, Outcome], SettleResult]:
         def settle(job: ClaimedJob, outcome: Outcome) -> SettleResult:
             context.reach(faults.RUN, stop=True)
+            job.end_run()
             return self._jobs.settle([(job, outcome)], with_writes=True)[0]
 
         return settle

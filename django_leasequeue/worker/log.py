@@ -304,7 +304,7 @@ def log_start(job: ClaimedJob) -> None:
     """Write the line for a job whose task is about to be called."""
     if not logger.isEnabledFor(logging.INFO):
         return
-    log_about(logger.info, job, " starts")
+    log_about(logger.info, job, " starts", attempt=job.attempts + 1, waited=job.waited)
 
 
 def log_outcome(job: ClaimedJob, outcome: Outcome, seconds: float) -> None:
@@ -313,6 +313,11 @@ def log_outcome(job: ClaimedJob, outcome: Outcome, seconds: float) -> None:
     if not logger.isEnabledFor(level):
         return
     word, more = word_for(outcome), ""
+    facts: dict[str, Any] = {}
+    if isinstance(outcome, Failed | RetryLater):
+        facts["exception_class"] = outcome.error.get("exception_class")
+    if isinstance(outcome, RetryLater | Snoozed):
+        facts["retry_in"] = outcome.delay.total_seconds()
     exception: BaseException | None = None
     match outcome:
         case Failed(error, exception=exception):
@@ -338,6 +343,8 @@ def log_outcome(job: ClaimedJob, outcome: Outcome, seconds: float) -> None:
         outcome=word,
         seconds=seconds,
         attempt=job.attempts + 1,
+        waited=job.waited,
+        **facts,
     )
 
 

@@ -8,16 +8,32 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from enum import IntEnum
 from math import inf
 from queue import Empty, SimpleQueue
 from typing import Any, NoReturn
 
 from django_leasequeue import clock
+from django_leasequeue.conf import conf
 from django_leasequeue.worker.log import logger
 
 # --- Kinds of threads
+
+
+def untraced() -> AbstractContextManager[None]:
+    """Return a block for the worker's own statements, of which no spans are made."""
+    # With --reload, threads start even if the settings can't be loaded.
+    with contextlib.suppress(Exception):
+        if conf.tracing:
+            return conf.tracer.suppressed()
+    return contextlib.nullcontext()
+
+
+def call_untraced(target: Callable[..., None], *args: Any) -> None:
+    """Call the function of one of the worker's own threads: see untraced()."""
+    with untraced():
+        target(*args)
 
 
 class BackgroundThread:
@@ -28,7 +44,9 @@ class BackgroundThread:
 
     def __init__(self, name: str) -> None:
         self._stop = threading.Event()
-        self._thread = threading.Thread(target=self.work, name=name, daemon=True)
+        self._thread = threading.Thread(
+            target=call_untraced, args=(self.work,), name=name, daemon=True
+        )
 
     def work(self) -> None:
         """Work until `_stop` is set, and close the thread's connections."""
@@ -68,7 +86,7 @@ def essential_thread(
 
 def _guarded(target: Callable[..., None], *args: Any) -> None:
     try:
-        target(*args)
+        call_untraced(target, *args)
     except BaseException:
         try:
             logger.critical(

@@ -20,6 +20,7 @@ from django_leasequeue.models import (
 )
 from django_leasequeue.models.job import Expiry
 from django_leasequeue.models.schedule import Declaration
+from django_leasequeue.monitoring import runs
 from tests.factories import JobFactory, make_worker
 from tests.scheduling import a_schedule
 
@@ -51,6 +52,7 @@ def make_rows():
     Tally.objects.create(minute=now)
     Queue.objects.pause("mail", by="ann")
     make_worker()
+    runs.store("default", {("q", "t"): runs.RunStats()})
     a_schedule()
 
 

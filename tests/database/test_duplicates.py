@@ -295,6 +295,9 @@ DEFAULTS = {
     "events": None,
     "timeout": None,
     "expires_at": None,
+    "run_started_at": None,
+    "run_seconds": None,
+    "trace_context": None,
 }
 
 

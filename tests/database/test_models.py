@@ -83,6 +83,9 @@ def test_job_starts_as():
         "timeout": None,
         "expires_at": None,
         "unblocked_at": None,
+        "run_started_at": None,
+        "run_seconds": None,
+        "trace_context": None,
     }
 
 

@@ -136,6 +136,7 @@ def test_there_are_settings_of_both_kinds():
             "RETENTION",
             "TASK_MODULES",
             "TIMEOUT",
+            "TRACING",
         }
     )
 

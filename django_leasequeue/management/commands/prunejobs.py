@@ -13,6 +13,7 @@ from django_leasequeue.management.terminal import (
     database_of,
 )
 from django_leasequeue.models import Job
+from django_leasequeue.monitoring.runs import sum_reports
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.threads import Stop, handled, stopper
 
@@ -45,6 +46,9 @@ class Command(BaseCommand):
                 dry_run=arguments["dry_run"],
                 after_step=lambda: not stop.asked,
             )
+            if not arguments["dry_run"] and not stop.asked:
+                # Workers that live for only some seconds never get to it.
+                sum_reports(jobs.db)
             queues = [arguments["queue"]] if arguments["queue"] and not counts else []
             if unknown_queues(queues, jobs):
                 raise CommandError(

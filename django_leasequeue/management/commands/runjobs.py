@@ -41,7 +41,7 @@ from django_leasequeue.worker.drain import (
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.options import WorkerOptions, WrongOption
 from django_leasequeue.worker.run.connections import close_idle
-from django_leasequeue.worker.threads import handled
+from django_leasequeue.worker.threads import handled, untraced
 
 if TYPE_CHECKING:
     from django_leasequeue.worker.in_process import InProcess
@@ -157,7 +157,8 @@ class Command(BaseCommand):
                 for alias in connections:
                     stack.callback(lift_time_limit, alias)
                     stack.enter_context(TimeLimit(alias))
-                super().check(*args, **kwargs)
+                with untraced():
+                    super().check(*args, **kwargs)
         except (InterfaceError, OperationalError) as error:
             log.logger.warning("Some system checks were left out: %s", error)
 
@@ -168,7 +169,8 @@ class Command(BaseCommand):
             arguments["verbosity"] = max(arguments["verbosity"], 1) - 1
         undo = log.configure(arguments["verbosity"])
         try:
-            self._handle(arguments)
+            with untraced():
+                self._handle(arguments)
         finally:
             if not getattr(self, "_called_from_command_line", False):
                 undo()  # as in a test, whose other tests write no log

@@ -2,10 +2,12 @@
 
 In the loop's thread it lets jobs start that waited for a group (GroupChecker). A thread of its
 own removes old jobs and counts finished ones (Pruner, MinuteCounter). Nothing that happens in that
-thread is a reason for the worker to stop.
+thread is a reason for the worker to stop. Another thread stores the counts of runs (RunCounter).
 """
 
 import random
+import threading
+from collections import defaultdict
 from math import inf
 from typing import Any
 
@@ -15,8 +17,10 @@ from django.db.models import QuerySet
 from django_leasequeue import clock
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs.groups import GroupState
-from django_leasequeue.models import Duty, Job, Tally
-from django_leasequeue.monitoring import trends
+from django_leasequeue.models import Duty, Job, RunCount, Tally
+from django_leasequeue.monitoring import runs, trends
+from django_leasequeue.outcomes import NAMES
+from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.database import DatabaseRetry, TimeLimit
 from django_leasequeue.worker.log import logger, plural
 from django_leasequeue.worker.threads import BackgroundThread
@@ -257,6 +261,62 @@ class MinuteCounter:
         with self._outage:
             if self._turn.take():
                 try:
+                    runs.sum_reports(self._jobs.db)
                     trends.tally(self._jobs, self._tallies)
                 finally:
                     self._turn.give_back(_EVERY)
+
+
+# --- Counting runs
+
+# Seconds between two reports: Prometheus' usual scrape interval.
+_REPORT_EVERY = 15.0
+
+
+class RunCounter(BackgroundThread):
+    """Counts the runs of this process, and stores a report every 15 s and at its end."""
+
+    def __init__(self, database: str) -> None:
+        super().__init__("leasequeue-counter")
+        self._rows: QuerySet[RunCount] = QuerySet(RunCount, using=database)
+        self._bounded = TimeLimit(database)
+        self._outage = DatabaseRetry("store the counts of runs", database)
+        self._lock = threading.Lock()
+        self._counts: runs.Counts = defaultdict(runs.RunStats)
+        self._unsent: RunCount | None = None
+
+    def count(self, ended: list[Run]) -> None:
+        """Count runs whose outcomes are stored or refused, but no job that did not start."""
+        with self._lock:
+            for run in ended:
+                job = run.job
+                if job.seconds is not None:
+                    # A row can name any task, and must not use up the labels.
+                    name = job.task if run.task else runs.OTHER
+                    outcome = NAMES[type(run.stored)]
+                    self._counts[job.queue, name].add(outcome, job.waited, job.seconds)
+
+    def work(self) -> None:
+        is_last = False
+        while not is_last:
+            is_last = self._stop.wait(_REPORT_EVERY)
+            if self._counts or self._unsent:
+                with self._outage, self._bounded:
+                    self.report()
+                connections.close_all()
+
+    def report(self) -> None:
+        """Store what was counted since the last report. After an error the next call does."""
+        self._send()
+        with self._lock:
+            counts, self._counts = self._counts, defaultdict(runs.RunStats)
+        if counts:
+            stored: Any = [[*pair, one.as_stored()] for pair, one in counts.items()]
+            self._unsent = RunCount(start=DatabaseNow(), counts=stored)
+            self._send()
+
+    def _send(self) -> None:
+        if self._unsent is not None:
+            # The row is there already if only the answer to the last try was lost.
+            self._rows.bulk_create([self._unsent], ignore_conflicts=True)
+            self._unsent = None

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 
 from django_leasequeue import clock
+from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs import changes
 from django_leasequeue.jobs.claimed_job import ClaimedJob
@@ -19,6 +20,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Outcome, Released
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.worker.child.background import RunCounter
 from django_leasequeue.worker.child.claimer import HORIZON, PATIENCE, ClaimAhead
 from django_leasequeue.worker.child.runs import (
     CoroutinePool,
@@ -44,7 +46,7 @@ from django_leasequeue.worker.run.callbacks import CallbackThreads, warn_not_cal
 from django_leasequeue.worker.run.outcome import failure, let_go
 from django_leasequeue.worker.run.store import ProgressWriter, StepStore
 from django_leasequeue.worker.run.timeout import NO_LIMIT, Deadlines, Limit
-from django_leasequeue.worker.threads import Stop
+from django_leasequeue.worker.threads import Stop, untraced
 
 # Seconds that threads have to close their connections.
 _CLOSING = 5.0
@@ -74,6 +76,8 @@ class Executor:
         self._leases, self._running = leases, running
         self._stop, self._wake, self._reach = stop, wake, reach
         self._is_stopping = lambda: stop.asked
+        self._tracer = conf.tracer
+        self.counter = RunCounter(options.database)
         self._progress = ProgressWriter(options.database)
         self._callbacks = CallbackThreads(
             options.threads, options.database, self._callbacks_over
@@ -181,6 +185,8 @@ class Executor:
             run.context.lose("the worker stopped")
             if give_back:
                 self._settler.put(run, Released(why=changes.WORKER_STOPS))
+            elif run.span is not None:
+                run.span.end(Released())
         return len(left)
 
     def close(self, seconds: float, left: int) -> int:
@@ -256,9 +262,14 @@ class Executor:
         own_lease.enter(run)
         self._active.add(run)
         run.line = self._lines.popleft()
+        run.job.began_at = run.started_at
+        if self._tracer is not None:
+            run.span = self._tracer.start_run(run.job)
         return True
 
     def _leave(self, run: Run) -> None:
+        if run.span is not None:
+            run.span.leave()
         self._active.discard(run)
         assert run.started_at is not None
         self._forecast.ended(run.started_at)
@@ -284,7 +295,9 @@ class Executor:
 
     def _settle_now(self, job: ClaimedJob, outcome: Outcome) -> SettleResult:
         jobs = Job.objects.using(self._database)
-        return jobs.settle([(job, outcome)], with_writes=True)[0]
+        job.end_run()
+        with untraced():
+            return jobs.settle([(job, outcome)], with_writes=True)[0]
 
     async def _arun(self, run: Run) -> None:
         """Run a job of an `async def` task in this event loop."""
@@ -329,6 +342,7 @@ class Executor:
 
     def _settled(self, done: list[tuple[Run, str]]) -> None:
         """Let go of runs whose outcomes are stored or refused; `done`: see Settler."""
+        self.counter.count([run for run, _ in done])
         self._running.remove(self._callbacks.take([run for run, _ in done]))
         ids_by_word = defaultdict(list)
         for run, word in done:

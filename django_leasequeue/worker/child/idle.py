@@ -18,7 +18,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.worker.database import DatabaseRetry, TimeLimit
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.threads import SelfPipe, Wakeup
+from django_leasequeue.worker.threads import SelfPipe, Wakeup, call_untraced
 
 # Seconds between two looks of a loop that is woken, of which up to a fifth is taken off: for
 # jobs that come without a notification, such as by a long transaction that began before the
@@ -123,7 +123,10 @@ class Listener(IdleSleep):
         self._looks: list[float] = []
         # Started by the first sleep: a busy worker needs no notifications.
         self._thread = threading.Thread(
-            target=self._run, name="leasequeue-listener", daemon=True
+            target=call_untraced,
+            args=(self._run,),
+            name="leasequeue-listener",
+            daemon=True,
         )
 
     # For the loop's thread: see IdleSleep.

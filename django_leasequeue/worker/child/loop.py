@@ -10,6 +10,7 @@ from math import inf
 
 from django_leasequeue import clock
 from django_leasequeue.jobs.claim import Claim
+from django_leasequeue.signals import worker_started, worker_stopped
 from django_leasequeue.worker.child.background import GroupChecker, Pruner
 from django_leasequeue.worker.child.claimer import Claimer, Claims
 from django_leasequeue.worker.child.executor import Executor
@@ -20,8 +21,9 @@ from django_leasequeue.worker.database import DatabaseReach, lift_time_limit
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.messages import SupervisorLink
 from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.run.callbacks import send_about_worker
 from django_leasequeue.worker.run.connections import close_idle
-from django_leasequeue.worker.threads import Level, Pace, Stop, Wakeup
+from django_leasequeue.worker.threads import Level, Pace, Stop, Wakeup, untraced
 
 # Seconds between looks at leases that end and at jobs that do not start.
 _LOOK_EVERY = 0.5
@@ -74,6 +76,18 @@ class Loop:
 
         Their threads can't be ended, and are in the way of an orderly end of the process.
         """
+        is_worker, using = self._options.job is None, self._options.database
+        if is_worker:
+            send_about_worker(worker_started, self._worker, using)
+        try:
+            with untraced():
+                return self._work()
+        finally:
+            if is_worker:
+                send_about_worker(worker_stopped, self._worker, using)
+
+    def _work(self) -> int:
+        self._executor.counter.start()
         if self._options.job is None:
             # A caller that asked for one job alone waits for no other work.
             self._pruner.start()
@@ -94,6 +108,8 @@ class Loop:
             calling = self._executor.close(_FLUSH_AT_ONCE if at_once else _FLUSH, left)
             self._look_at_groups(last=not at_once)
         finally:
+            spare = self._stop.ends_at(self._options.shutdown_timeout) - clock.now()
+            self._executor.counter.close(min(max(spare, _BACKGROUND), _FLUSH))
             self._pruner.close(_BACKGROUND)
             self._scheduler.close(_BACKGROUND)
             self._idle.close()

@@ -48,11 +48,12 @@ class Run:
     line: int | None = None
     # Whether its outcome is decided: by its end, or because the job was given back.
     closed: bool = False
-    ended_at: float = 0.0
     # Whether the loss of its lease has been logged.
     loss_is_logged: bool = False
     # Its outcome, once it is stored.
     stored: Outcome | None = None
+    # Its tracing.RunSpan, with the setting TRACING.
+    span: Any = None
 
     @property
     def is_async(self) -> bool:
@@ -286,7 +287,7 @@ class HeldRuns:
                 and not run.closed
             ]
             for run in late:
-                run.closed, run.ended_at = True, clock.now()
+                run.closed = True
         return late
 
     def close(self, run: Run) -> bool:
@@ -294,7 +295,8 @@ class HeldRuns:
         with self._lock:
             if run.closed:
                 return False
-            run.closed, run.ended_at = True, clock.now()
+            run.closed = True
+            run.job.end_run()
             return True
 
     def unfinished(self) -> list[Run]:

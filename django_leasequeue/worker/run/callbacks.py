@@ -8,6 +8,7 @@ other outcomes nor jobs. What any of them raises is logged and changes nothing o
 
 import threading
 from collections.abc import Callable, Iterable, Set
+from contextlib import nullcontext
 from functools import partial
 from inspect import isawaitable
 from queue import Empty
@@ -20,7 +21,7 @@ from django_leasequeue import signals
 from django_leasequeue.hooks import Callback, EndedRun, load
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.settle import SettleResult, Verdict
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, Worker
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater, Succeeded
 from django_leasequeue.signals import job_settled
 from django_leasequeue.tasks import job_spec, serialization
@@ -87,11 +88,15 @@ def run_ended(run: Run, outcome: Outcome, result: SettleResult) -> str:
     if result.verdict is not Verdict.WRITTEN:
         run.context.lose(result.why)
         log_lost(job, outcome, result.holder, result.why)
+        if run.span is not None:
+            run.span.lose(result.why)
         return LOST
     if result.cancelled and not isinstance(outcome, Cancelled):
         outcome = Cancelled()
     run.stored = outcome
-    log_outcome(job, run.stored, run.ended_at - (run.started_at or run.ended_at))
+    log_outcome(job, run.stored, job.seconds or 0.0)
+    if run.span is not None:
+        run.span.end(outcome)
     return word_for(run.stored)
 
 
@@ -170,7 +175,8 @@ class CallbackThreads(QueueThreads[Run | KilledRun]):
     def _call(self, run: Run | KilledRun) -> None:
         ended = self._read(run) if isinstance(run, KilledRun) else run
         if ended is not None and ended.stored is not None:
-            call_all(ended.job, ended.task, ended.stored, self._database)
+            with ended.span.current() if ended.span else nullcontext():
+                call_all(ended.job, ended.task, ended.stored, self._database)
 
     def _read(self, killed: KilledRun) -> Run | None:
         """Read what callbacks need from the row of a killed run; None if there is none."""
@@ -335,6 +341,31 @@ def send(signal: Signal, job: ClaimedJob, **more: Any) -> None:
     if signal.receivers and signal.has_listeners(Job):
         name = "job_started" if signal is signals.job_started else "job_settled"
         _send(name, job, partial(signal.send_robust, Job, claimed=job, **more))
+
+
+def send_about_worker(signal: Signal, worker: str, using: str) -> None:
+    """Send worker_started or worker_stopped in this thread. Never raises."""
+    if not signal.has_listeners(Worker):
+        return
+    try:
+        with JobConnections(), ForkBarrier():
+            answers = signal.send_robust(Worker, worker=worker, using=using)
+        errors: list[BaseException] = [
+            one for _, one in answers if isinstance(one, Exception)
+        ]
+    except BaseException as error:  # a receiver may raise even SystemExit
+        errors = [error]
+    close_all()
+    name = "worker_started" if signal is signals.worker_started else "worker_stopped"
+    for one in errors:
+        facts = {"worker": worker, "signal": name}
+        logger.error(
+            "A receiver of %s raised %s.",
+            name,
+            type(one).__name__,
+            exc_info=one,
+            extra=facts,
+        )
 
 
 def _send(name: str, job: ClaimedJob, call: Callable[[], Answers]) -> None:

@@ -4,12 +4,14 @@ The supervisor stores their outcome, but runs no code of the project's, so anoth
 callbacks. The other jobs of the dead child are given back: see lease_table.OrphanedJobs.
 """
 
+from contextlib import suppress
 from dataclasses import dataclass, fields
 from datetime import timedelta
 from threading import Event
 from typing import Any
 from uuid import UUID, uuid4
 
+from django.db import Error
 from django.db.models import ExpressionWrapper, F, TextField
 
 from django_leasequeue import clock
@@ -20,7 +22,8 @@ from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
-from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater
+from django_leasequeue.monitoring import runs
+from django_leasequeue.outcomes import NAMES, Cancelled, Failed, Outcome, RetryLater
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.child.runs import KilledRun, Run
 from django_leasequeue.worker.context import JobContext
@@ -89,12 +92,19 @@ class TimedOutRun:
         if job is None:
             return Verdict.LOST, None
         outcome = self._outcome(job)
+        job.began_at = max(self.run.deadline - self.run.timeout, job.received_at)
+        job.seconds = self.seconds
         # The child had the same token, and may have stored an outcome at the last moment.
         [settled] = jobs.settle([(job, outcome)], recognise=False)
         if settled.verdict is not Verdict.WRITTEN:
             return settled.verdict, None
         outcome = Cancelled() if settled.cancelled else outcome
         log_outcome(job, outcome, self.seconds)
+        counted = runs.RunStats()
+        counted.add(NAMES[type(outcome)], None, self.seconds)
+        # The outcome is stored, so its callbacks must follow whatever becomes of the count.
+        with suppress(Error):
+            runs.store(database, {(job.queue, job.task): counted})
         return settled.verdict, KilledRun(job.id, job.round, outcome)
 
     def _outcome(self, job: ClaimedJob) -> Outcome:

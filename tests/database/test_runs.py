@@ -1,0 +1,147 @@
+"""The times of runs in their rows, and the counts of runs."""
+
+from datetime import timedelta
+
+import pytest
+from django.core.management import call_command
+from django.db import OperationalError
+
+from django_leasequeue import db, history
+from django_leasequeue.models import Job, RunCount
+from django_leasequeue.monitoring import runs
+from django_leasequeue.outcomes import Cancelled, Failed, Succeeded
+from django_leasequeue.worker.child.background import RunCounter
+from django_leasequeue.worker.child.runs import Run
+from tests import tasks
+from tests.helpers import eventually, together
+from tests.job_rows import claim
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def report(task="t", seconds=0.1):
+    stats = runs.RunStats()
+    stats.add("succeeded", 2, seconds)
+    runs.store("default", {("q", task): stats})
+
+
+def counted():
+    return {
+        task: dict(one.outcomes) for (_, task), one in runs.totals("default").items()
+    }
+
+
+@pytest.mark.parametrize("outcome", [Succeeded(), Failed({}), Cancelled()])
+def test_each_row_gets_the_times_of_its_own_run(outcome):
+    Job.objects.dispatch_many([tasks.add.spec(1, 2)] * 3)
+    *jobs, unstarted = claim()
+    times = [(0, 0.05), (3.5, 7200.25)]
+    for job, (delay, seconds) in zip(jobs, times, strict=True):
+        job.began_at, job.seconds = job.received_at + delay, seconds
+    Job.objects.settle([(job, outcome) for job in [*jobs, unstarted]])
+    for job, (delay, seconds) in zip(jobs, times, strict=True):
+        stored = Job.objects.get(pk=job.id)
+        late = stored.run_started_at - stored.last_attempted_at
+        assert late.total_seconds() == pytest.approx(delay, abs=0.002)
+        assert history.run_time(stored) == timedelta(seconds=seconds)
+    assert Job.objects.get(pk=unstarted.id).run_seconds is None
+
+
+def test_the_time_of_an_earlier_run_is_not_shown():
+    now, second = db.database_now("default"), timedelta(seconds=1)
+    job = Job(
+        run_started_at=now - second,
+        run_seconds=9,
+        last_attempted_at=now,
+        finished_at=now + second,
+    )
+    assert history.run_time(job) == second
+
+
+def test_the_wait_counts_from_the_due_time():
+    due = db.database_now("default") - timedelta(hours=1)
+    tasks.add.using(run_at=due).dispatch(1, 2)
+    [job] = claim()
+    job.began_at = job.received_at + 5
+    assert job.waited == pytest.approx((job.claimed_at - due).total_seconds() + 5)
+
+
+def test_a_worker_counts_also_runs_that_leave_no_row(settings):
+    settings.LEASEQUEUE = {"RETENTION": 0, "BACKOFF": lambda *_: 3600}
+    tasks.record_effect_atomically.dispatch("x")
+    tasks.fail.using(max_attempts=2).dispatch()
+    call_command("runjobs", "--in-process", "--drain", verbosity=0)
+    assert Job.objects.get().run_seconds > 0
+    expected = {
+        "tests.tasks.record_effect_atomically": {"succeeded": 1},
+        "tests.tasks.fail": {"retried": 1},
+    }
+    eventually(lambda: counted() == expected)
+    call_command("prunejobs", verbosity=0)
+    assert counted() == expected
+    assert not RunCount.objects.filter(kind="report").exists()
+
+
+@pytest.mark.parametrize("arrives", [False, True])
+def test_a_report_that_failed_is_stored_once(arrives, monkeypatch):
+    tasks.add.dispatch(1, 2)
+    [job] = claim()
+    job.seconds, counter = 1, RunCounter("default")
+    counter.count([Run(job, None, None)])
+    insert = counter._rows.bulk_create
+
+    def fail(*args, **kwargs):
+        if arrives:
+            insert(*args, **kwargs)
+        raise OperationalError
+
+    monkeypatch.setattr(counter._rows, "bulk_create", fail)
+    with pytest.raises(OperationalError):
+        counter.report()
+    monkeypatch.undo()
+    counter.report()
+    assert counted() == {runs.OTHER: {"lost": 1}}
+
+
+def test_old_runs_leave_the_windows_and_stay_in_the_totals():
+    for hours in (30, 3, 0):
+        report()
+        new = RunCount.objects.filter(start__gt=db.DatabaseNow(-3600))
+        new.update(start=db.DatabaseNow(-hours * 3600))
+    before = runs.totals("default"), runs.task_times("default")
+    runs.sum_reports("default")
+    assert (runs.totals("default"), runs.task_times("default")) == before
+    assert [window["t"].run.count for window in before[1]] == [1, 2]
+    assert counted() == {"t": {"succeeded": 3}}
+    assert RunCount.objects.count() == 4
+
+
+def test_labels_are_bounded(monkeypatch):
+    monkeypatch.setattr(runs, "MOST_PAIRS", 1)
+    for task in "abca":
+        report(task)
+        assert counted().keys() <= {"a", runs.OTHER}
+        runs.sum_reports("default")
+    assert counted() == {"a": {"succeeded": 2}, runs.OTHER: {"succeeded": 2}}
+
+
+def test_counts_never_fall_while_several_workers_sum_them():
+    def work(*_):
+        seen = 0
+        for _ in range(8):
+            report()
+            runs.sum_reports("default")
+            before, seen = seen, counted()["t"]["succeeded"]
+            assert seen > before
+
+    together(4, work)
+    assert counted() == {"t": {"succeeded": 32}}
+    assert runs.task_times("default")[0]["t"].run.count == 32
+
+
+def test_quantiles():
+    stats = runs.RunStats()
+    assert stats.run.quantile(0.5) is None
+    for seconds in (6, 10, 20, 1e6):
+        stats.add("failed", None, seconds)
+    assert [stats.run.quantile(part) for part in (0.25, 0.75, 1)] == [7.5, 30, 21600]

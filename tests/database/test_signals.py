@@ -1,0 +1,69 @@
+"""job_dispatched, worker_started and worker_stopped."""
+
+import pytest
+from django.core.management import call_command
+from django.db import transaction
+
+from django_leasequeue import every, signals
+from django_leasequeue.models import Job, Schedule
+from django_leasequeue.tasks.job_spec import dispatched_by
+from tests.tasks import add
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+@pytest.fixture
+def heard():
+    calls = []
+
+    def receive(jobs, dispatched_by, using, **_):
+        calls.append(([job.pk for job in jobs], dispatched_by, using))
+        raise ValueError("The dispatch must not fail for this.")
+
+    signals.job_dispatched.connect(receive, Job)
+    yield calls
+    signals.job_dispatched.disconnect(receive, Job)
+
+
+def test_a_batch_is_announced_once_after_its_commit(heard):
+    keyed = add.using(dedup="a").spec(1, 2)
+    with transaction.atomic(), dispatched_by("ann"):
+        done = Job.objects.dispatch_many([add.spec(1, 2), keyed, keyed])
+        assert not heard
+    assert heard == [([one.job.pk for one in done[:2]], "ann", "default")]
+
+
+def test_only_stored_jobs_are_announced(heard):
+    job = add.using(dedup="a", expires=60).dispatch(1, 2).job
+    add.using(dedup="a").dispatch(1, 2)
+    with transaction.atomic():
+        add.dispatch(1, 2)
+        transaction.set_rollback(True)
+    assert [ids for ids, *_ in heard] == [[job.pk]]
+
+
+def test_jobs_of_schedules_are_announced(heard):
+    Schedule.objects.put("s", add, every(hours=1), [1, 2])
+    Schedule.objects.all().run_now()
+    assert [ids for ids, *_ in heard] == [[Job.objects.get().pk]]
+
+
+@pytest.mark.parametrize("error", [ValueError, SystemExit])
+def test_start_and_end_of_a_worker(error, caplog):
+    calls, both = [], (signals.worker_started, signals.worker_stopped)
+
+    def receive(signal, worker, using, **_):
+        calls.append((signal, worker, Job.objects.using(using).get().status))
+        raise error
+
+    add.dispatch(1, 2)
+    for signal in both:
+        signal.connect(receive)
+    try:
+        call_command("runjobs", "--in-process", "--drain", verbosity=0)
+    finally:
+        for signal in both:
+            signal.disconnect(receive)
+    name = Job.objects.get().worker
+    assert calls == [(both[0], name, "pending"), (both[1], name, "succeeded")]
+    assert f"A receiver of worker_started raised {error.__name__}." in caplog.text

@@ -1,0 +1,184 @@
+"""Spans of dispatches and runs, with OpenTelemetry's SDK and an exporter in memory."""
+
+import sys
+from contextlib import suppress
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import connection
+from django.http import HttpResponse
+from django.urls import path
+from opentelemetry.instrumentation.django import DjangoInstrumentor
+from opentelemetry.instrumentation.psycopg import PsycopgInstrumentor
+from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.trace import SpanKind
+
+from django_leasequeue.backoff import Fixed
+from django_leasequeue.conf import conf
+from django_leasequeue.models import Job
+from django_leasequeue.monitoring import tracing
+from tests import tasks
+from tests.job_rows import temporary_task
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def order(request):
+    tasks.record_effect.dispatch("x")
+    tasks.record_effect_atomically.dispatch("y")
+    return HttpResponse()
+
+
+urlpatterns = [path("order/", order)]
+
+
+@pytest.fixture
+def provider(settings, monkeypatch):
+    settings.LEASEQUEUE = {"TRACING": True, "BACKOFF": Fixed(0)}
+    made = TracerProvider(shutdown_on_exit=False)
+    # The global provider can be set only once in a process.
+    monkeypatch.setattr(tracing, "_tracer", made.get_tracer("test"))
+    return made
+
+
+@pytest.fixture
+def spans(provider):
+    exporter = InMemorySpanExporter()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    return lambda name="": [
+        one for one in exporter.get_finished_spans() if one.name.startswith(name)
+    ]
+
+
+def drain():
+    with suppress(CommandError):
+        call_command("runjobs", "--in-process", "--drain", "--threads=1", verbosity=0)
+
+
+@pytest.mark.urls(__name__)
+def test_one_trace_from_the_request_to_the_task(provider, spans, client, settings):
+    settings.MIDDLEWARE = []
+    instrumentors = DjangoInstrumentor(), PsycopgInstrumentor()
+    connection.close()
+    for one in instrumentors:
+        one.instrument(tracer_provider=provider)
+    try:
+        client.get("/order/")
+        drain()
+    finally:
+        for one in instrumentors:
+            one.uninstrument()
+        connection.close()
+    assert [one.name for one in spans() if one.parent is None] == ["GET order/"]
+    assert len({one.context.trace_id for one in spans()}) == 1
+    assert len(spans("process")) == 2
+    if connection.vendor == "postgresql":
+        parents = {one.parent.span_id for one in spans("INSERT")}
+        assert {one.context.span_id for one in spans("process")} <= parents
+        assert not spans("UPDATE")
+
+
+def test_each_job_of_a_batch_is_a_child_of_the_dispatch(spans):
+    Job.objects.dispatch_many([tasks.add.spec(1, 2)] * 3)
+    drain()
+    [send] = spans("send default")
+    assert send.kind is SpanKind.PRODUCER
+    assert send.attributes["messaging.batch.message_count"] == 3
+    for job, span in zip(
+        Job.objects.order_by("pk"), spans("process default"), strict=True
+    ):
+        assert span.parent.span_id == send.context.span_id
+        assert span.kind is SpanKind.CONSUMER
+        assert span.status.is_ok
+        assert span.attributes["messaging.message.id"] == str(job.pk)
+        assert span.attributes["leasequeue.task"] == job.task
+        assert (span.end_time - span.start_time) / 1e9 == pytest.approx(
+            job.run_seconds, abs=1e-5
+        )
+
+
+def test_after_a_long_wait_the_run_is_only_linked(spans, settings):
+    settings.LEASEQUEUE = {"TRACING": True, "TRACE_LINK_AFTER": 0}
+    tasks.add.dispatch(1, 2)
+    drain()
+    send, run = spans()
+    assert run.parent is None
+    assert [link.context.span_id for link in run.links] == [send.context.span_id]
+
+
+def connect(password):
+    raise ValueError(f"{password} was refused")
+
+
+def test_a_retry_and_a_failure_without_what_the_task_hides(spans):
+    with temporary_task(connect, max_attempts=2, redact=["password"]) as task:
+        task.dispatch("hunter2")
+        drain()
+    runs = spans("process")
+    assert [[event.name for event in one.events] for one in runs] == [
+        ["exception", "retry"],
+        ["exception"],
+    ]
+    assert [one.attributes["leasequeue.attempt"] for one in runs] == [1, 2]
+    assert not any(one.status.is_ok or "hunter2" in one.to_json() for one in runs)
+
+
+def vanish():
+    with connection.cursor() as cursor:
+        cursor.execute("DELETE FROM leasequeue_job")
+
+
+def test_a_lost_lease(spans):
+    with temporary_task(vanish) as task:
+        task.dispatch()
+        drain()
+    [run] = spans("process")
+    assert [event.name for event in run.events] == ["lease_lost"]
+    assert not run.status.is_ok
+
+
+async def inner(_=None):
+    tracing._tracer.start_span("inner").end()
+
+
+def test_a_coroutine_and_its_callback_are_in_the_span(spans):
+    with temporary_task(inner, on_success=inner) as task:
+        task.dispatch()
+        drain()
+    [run] = spans("process")
+    assert [one.parent.span_id for one in spans("inner")] == [run.context.span_id] * 2
+
+
+@pytest.mark.parametrize("stored", [None, {"headers": 7}])
+def test_a_row_without_a_usable_context_starts_a_trace(spans, stored):
+    tasks.add.dispatch(1, 2)
+    Job.objects.update(trace_context=stored)
+    drain()
+    assert [one.parent for one in spans("process")] == [None]
+
+
+@pytest.mark.parametrize("method", ["on_start", "on_end"])
+def test_a_broken_span_processor_costs_no_job(provider, method):
+    tasks.add.dispatch(1, 2)
+    broken = SpanProcessor()
+    setattr(broken, method, None)
+    provider.add_span_processor(broken)
+    drain()
+    assert Job.objects.get().result == 3
+
+
+def test_without_the_setting(spans, settings):
+    settings.LEASEQUEUE = {}
+    tasks.add.dispatch(1, 2)
+    drain()
+    assert not spans()
+    assert Job.objects.get().trace_context is None
+
+
+def test_the_setting_without_the_extra(settings, monkeypatch):
+    monkeypatch.setitem(sys.modules, "opentelemetry.trace", None)
+    settings.LEASEQUEUE = {"TRACING": True}
+    [problem] = conf.problems()
+    assert "django-leasequeue[opentelemetry]" in problem.hint
