@@ -189,5 +189,7 @@ if TYPE_CHECKING:
         may_be_seen: bool
         redaction: Redaction | None
         newest_steps: list[Any]
+        last_error: str
+        worker_is_live: bool
 else:
     JobRow = Job

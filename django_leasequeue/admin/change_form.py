@@ -10,6 +10,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue.admin.base import JobRow
+from django_leasequeue.admin.display import without_directions
 from django_leasequeue.jobs.change import refusal
 from django_leasequeue.models import Job
 
@@ -30,7 +31,7 @@ class _JSONField(forms.JSONField):
     """A JSON value, or nothing: Django would show "null"."""
 
     def prepare_value(self, value: Any) -> Any:
-        return "" if value is None else super().prepare_value(value)
+        return "" if value is None else without_directions(super().prepare_value(value))
 
 
 class ChangeForm(forms.Form):

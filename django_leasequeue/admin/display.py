@@ -35,6 +35,7 @@ LONGEST_JSON = 100_000
 # Characters of a name in a row of a list.
 LONGEST_NAME = 60
 EMPTY = "-"
+_DIRECTIONS = re.compile(r"[\u202a-\u202e\u2066-\u2069]")
 _BREAKS = re.compile(r"([.:/])(?=\w)")
 
 
@@ -99,13 +100,13 @@ def without_empty(
             yield title, {**options, "fields": tuple(filter(None, lines))}
 
 
-def badge(status: str) -> str:
+def badge(status: str, label: Any = None) -> str:
     """Return a status as a coloured word, also one that this release does not know."""
     known = status in Status.values
     return format_html(
         '<span class="leasequeue-status leasequeue-{}">{}</span>',
         status if known else "unknown",
-        Status(status).label if known else status,
+        label or (Status(status).label if known else status),
     )
 
 
@@ -127,7 +128,7 @@ def short(text: str) -> str:
 
 def _breaking(text: str) -> str:
     # An escaped text has neither a dot nor a colon of its own.
-    return mark_safe(_BREAKS.sub(r"\1<wbr>", escape(text)))
+    return mark_safe(_BREAKS.sub(r"\1<wbr>", escape(visible(text))))
 
 
 def number(count: int, more: bool = False) -> str:
@@ -139,7 +140,7 @@ def number(count: int, more: bool = False) -> str:
 def names(value: Any) -> str:
     """Return a list of texts on one line, anything else as JSON."""
     if isinstance(value, list) and all(isinstance(name, str) for name in value):
-        return _fit(", ".join(value))
+        return visible(", ".join(value))
     return json_text(value)
 
 
@@ -176,19 +177,25 @@ def pretty(value: Any) -> str:
         return format_html(
             '<p class="leasequeue-broken">{}</p><pre>{}</pre>',
             _("This is no JSON:"),
-            _fit(value),
+            visible(value),
         )
     return format_html("<pre>{}</pre>", json_text(value))
 
 
 def json_text(value: Any) -> str:
     """Return a JSON value as text for people, with its characters as they are."""
-    return _fit(json.dumps(value, indent=2, ensure_ascii=False))
+    return visible(json.dumps(value, indent=2, ensure_ascii=False))
 
 
-def _fit(text: str) -> str:
+def visible(text: str, longest: int = LONGEST_JSON) -> str:
+    """Return a text cut to a length, with the characters that turn its direction written out."""
     # A row may hold escapes such as "\ud800", which no page can be encoded with.
-    return clean_text(text, LONGEST_JSON)
+    return without_directions(clean_text(text, longest))
+
+
+def without_directions(text: str) -> str:
+    """Return a text with the characters that turn its direction as escapes, valid in JSON too."""
+    return _DIRECTIONS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
 # --- Hiding data: what a task hides, and all of it from users who may not see arguments

@@ -13,6 +13,7 @@ from typing import Any
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.models import LogEntry
+from django.contrib.admin.views.main import SEARCH_VAR
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.db import DatabaseError, router, transaction
 from django.db.models import QuerySet
@@ -55,7 +56,7 @@ from django_leasequeue.tasks.job_spec import dispatched_by
 logger = logging.getLogger("django_leasequeue.admin")
 # Jobs that one action changes, as many as the list has; it can be done again.
 MOST = 10_000
-# Ids that are named in one message.
+# Ids that are named in one message, and tasks in one confirmation.
 NAMED = 20
 
 
@@ -133,21 +134,28 @@ class ActingAdmin(ReadOnlyAdmin):
                 self._act(request, verb, ids, form)
                 return None
             queryset = self.get_queryset(request).filter(pk__in=ids)
-        rows = list(queryset.values_list("pk", "status", "claims")[: MOST + 1])
-        found = {pk: status for pk, status, _ in rows[:MOST]}
+        elif request.GET.get(SEARCH_VAR) and request.POST.get("select_across") != "1":
+            # A search ends by the clock: done again, it may stop short of the ticked jobs.
+            ticked = request.POST.getlist(ACTION_CHECKBOX_NAME)
+            queryset = self.get_queryset(request).filter(pk__in=ticked)
+        listing = getattr(queryset, "listing", None)
+        columns = ("pk", "status", "claims", "task", "queue")
+        rows = list(queryset.values_list(*columns, named=True)[: MOST + 1])
+        found: dict[int, Any] = {row.pk: row for row in rows[:MOST]}
         return self._ask(
             request,
             verb,
             found,
             form=form or self._form(request, verb, [*found]),
-            more=len(rows) > MOST,
+            more=len(rows) > MOST or bool(listing and listing.is_cut),
+            is_partial=bool(listing and listing.further),
             back=request.get_full_path(),
             hidden={
                 "action": verb.name,
                 "select_across": "1",
                 ACTION_CHECKBOX_NAME: str(next(iter(found), "")),
                 "jobs": ",".join(map(str, found)),
-                **_of_runs(verb, {pk: claims for pk, _, claims in rows[:MOST]}),
+                **_of_runs(verb, {pk: row.claims for pk, row in found.items()}),
             },
         )
 
@@ -204,7 +212,7 @@ class ActingAdmin(ReadOnlyAdmin):
             return self._ask(
                 request,
                 verb,
-                {pk: job.status},
+                {pk: job},
                 form=form,
                 back=back,
                 subtitle=job,
@@ -243,16 +251,25 @@ class ActingAdmin(ReadOnlyAdmin):
         self,
         request: HttpRequest,
         verb: JobAction,
-        found: dict[int, str],
+        found: dict[int, Any],
         *,
         form: ChangeForm | None,
         back: str,
         more: bool = False,
+        is_partial: bool = False,
         subtitle: Job | None = None,
         hidden: dict[str, Any] | None = None,
     ) -> TemplateResponse:
-        """Return the page that says what would be done to the jobs, `found` by status."""
-        numbers = Counter(found.values())
+        """Return the page that says what would be done to the jobs, `found` by id.
+
+        `more`: whether more jobs match. `is_partial`: whether more may.
+        """
+        numbers = Counter(job.status for job in found.values())
+        kinds = Counter(
+            (job.task, job.queue)
+            for job in found.values()
+            if job.status in verb.action.legal
+        ).most_common()
         order = [*(value for value in Status.values if value in numbers)]
         order += sorted(numbers.keys() - set(order))
         unknown = _("not changed: a status that only a newer release knows")
@@ -274,7 +291,13 @@ class ActingAdmin(ReadOnlyAdmin):
             ],
             "changeable": sum(numbers[status] for status in verb.action.legal),
             "form": form,
-            "most": MOST if more else None,
+            "most": len(found) if more else None,
+            "is_partial": is_partial,
+            "kinds": [
+                (display.short(task), display.short(queue), count)
+                for (task, queue), count in kinds[:NAMED]
+            ],
+            "of_other_kinds": sum(count for _kind, count in kinds[NAMED:]),
             "hidden": (hidden or {}).items(),
             "back": back,
         }

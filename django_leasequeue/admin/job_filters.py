@@ -271,15 +271,6 @@ class SearchedRange:
                 found.update(ids.filter(pk__in=self.indexed))
         return self.where.sorted(found)[: most + 1]
 
-    def narrowed(self, jobs: QuerySet[Job], count: int) -> "SearchedRange":
-        """Return it with no more than `count` jobs next to the begin, and as many indexed."""
-        if self.near is None:
-            return of_indexed(self.where, self.indexed, count)
-        near, last = next_to(jobs, self.where, count)
-        return SearchedRange(
-            self.where, self.indexed[:count], self.sure, near, last, count
-        )
-
 
 def reach(
     jobs: QuerySet[Job], wanted: Wanted, where: Range, has_no_other: bool

@@ -4,7 +4,7 @@ What people filter and search for is found by an index where there is one, else 
 to where the list begins. The list says how far it has looked, and links to one that goes on there.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import cached_property
 from typing import Any, cast
 
@@ -16,9 +16,10 @@ from django.http import HttpRequest
 from django.utils import timezone
 from django.utils.translation import gettext as _
 
-from django_leasequeue.admin import base, job_filters, job_search
+from django_leasequeue.admin import base, job_filters, job_page, job_search
 from django_leasequeue.admin.base import NarrowList, NewestPaginator
 from django_leasequeue.admin.job_filters import Range, SearchedRange, Wanted
+from django_leasequeue.jobs.search import Search, State
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 
@@ -62,8 +63,8 @@ class JobList(NarrowList):
     model_admin: Any
     # How far it has looked; None if it begins with the newest job and leaves none out.
     reach: SearchedRange | None = None
-    # How far it has looked into arguments; None if it has not.
-    arguments: SearchedRange | None = None
+    # Whether a search has left out arguments, which the user may not see.
+    skips_arguments = False
     # The ids found; None where the table itself is the list.
     found: list[int] | None = None
     # Whether there are more than it has; and whether whole names were found by the search.
@@ -122,12 +123,14 @@ class JobList(NarrowList):
         # For the paginator: a page's own ids are enough, and beside all that were found they
         # make PostgreSQL read a whole queue.
         found.found = rows, self.found  # type: ignore[attr-defined]
+        # For an action on all of them, which says what it leaves out.
+        found.listing = self  # type: ignore[attr-defined]
         return found
 
     def _ids(self, request: HttpRequest, rows: QuerySet[Job], text: str) -> list[int]:
         if text.strip() and PARTS not in self.own:
-            ids = job_search.whole(rows, text, self.where)
-            if ids:
+            self.reach = job_search.whole(rows, text, self.where)
+            if ids := self.reach.ids(rows, base.MOST):
                 self.is_whole = True
                 return ids
         jobs = Job._base_manager.using(rows.db).order_by()
@@ -139,14 +142,19 @@ class JobList(NarrowList):
         self.reach = job_filters.reach(jobs, wanted, self.where, has_no_other)
         if not text.strip():
             return self.reach.ids(rows, base.MOST)
-        if self.model_admin.has_see_arguments_permission(request):
-            self.arguments = self.reach.narrowed(jobs, job_search.ARGUMENTS)
-        return job_search.parts(rows, text, self.reach, self.arguments)
+        may_see = self.model_admin.has_see_arguments_permission(request)
+        self.skips_arguments = not may_see
+        self.reach = job_search.parts(
+            rows, Search(text, in_arguments=may_see), self.reach
+        )
+        return self.where.sorted(self.reach.sure)
 
     def get_results(self, request: HttpRequest) -> None:
         super().get_results(request)
         if self.found is None:
             self.is_cut = self.paginator.is_cut
+        may_see = self.model_admin.has_see_arguments_permission(request)
+        job_page.read_details(self.result_list, may_see)
 
     # --- Where it looks
 
@@ -201,9 +209,9 @@ class JobList(NarrowList):
             else:
                 text = _("Looked through %(count)s jobs, down to job %(last)d.")
             found.append(text % looked)
-        if self.arguments is not None and self.arguments.last is not None:
-            text = _("Looked into the arguments of the first %(count)s only.")
-            found.append(text % {"count": f"{self.arguments.looked:,}"})
+            found.append(_("More jobs may match."))
+        if self.skips_arguments:
+            found.append(_("Arguments were not searched: you may not see them."))
         return found
 
     @property
@@ -233,9 +241,36 @@ class JobList(NarrowList):
             return self.queryset.values_list("pk", flat=True)[
                 self.result_count - 1 : self.result_count
             ].first()
-        if self.is_cut:
-            return self.found[-1]
-        return self.reach.last if self.reach else None
+        ends = self.found[-1:] if self.is_cut else []
+        if self.reach is not None and self.reach.last is not None:
+            ends.append(self.reach.last)
+        # The nearer end, so that going on skips no job.
+        return self.where.sorted(ends)[0] if ends else None
+
+    @property
+    def shortcuts(self) -> Iterator[dict[str, Any]]:
+        """Links to the most needed filters, which stand above the list."""
+        for choice in (Status.FAILED, Status.RUNNING, *State):
+            key = "state" if isinstance(choice, State) else "status__exact"
+            others = ["state", "status", *(() if choice is Status.FAILED else ENDED)]
+            yield {
+                "label": choice.label,
+                "link": self.get_query_string({key: choice.value}, others),
+                "is_chosen": self.params.get(key) == choice,
+            }
+
+    @property
+    def ended_form(self) -> dict[str, Any]:
+        """The values of the form for when jobs ended, and the parameters that it keeps."""
+        times = {
+            key: job_filters.instant(self.params[key]).strftime("%Y-%m-%dT%H:%M")
+            for key in ENDED
+            if key in self.params
+        }
+        kept = [
+            pair for pair in self.params.items() if pair[0] not in (*ENDED, "state")
+        ]
+        return {**times, "kept": kept, "zone": timezone.get_current_timezone_name()}
 
     @cached_property
     def hierarchy(self) -> dict[str, Any]:

@@ -3,6 +3,7 @@
 They are given the job as the user may see it: `display.hide_data` has gone over it before.
 """
 
+import contextlib
 from collections import Counter
 from collections.abc import Iterator
 from datetime import datetime
@@ -11,8 +12,9 @@ from typing import Any
 from urllib.parse import urlencode
 
 from django.contrib import admin
+from django.db.models import QuerySet
 from django.template.loader import render_to_string
-from django.urls import reverse
+from django.urls import NoReverseMatch, reverse
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
@@ -26,7 +28,9 @@ from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import has_expired, holds, with_window
 from django_leasequeue.history import LONGEST_RESULT, run_time
 from django_leasequeue.jobs import dependencies
-from django_leasequeue.models import GroupWait, Job, Step
+from django_leasequeue.jobs.causes import in_short, last_error
+from django_leasequeue.jobs.search import state_of
+from django_leasequeue.models import GroupWait, Job, Step, Worker
 from django_leasequeue.states import (
     AWAITS_JOBS,
     AWAITS_SLOT,
@@ -36,7 +40,6 @@ from django_leasequeue.states import (
     Status,
 )
 from django_leasequeue.tasks import job_spec
-from django_leasequeue.tasks.errors import clean_text
 
 # What the template has a place for; anything else is shown as JSON, since other programs may have
 # written the errors.
@@ -57,6 +60,67 @@ MOST = history.MOST_STEPS
 COUNTED, NAMED = 1_000, 10
 # A job with none of these columns has no related ones.
 COLUMNS = ("dispatched_by", "group", "schedule", "concurrency_key")
+
+
+def state(job: JobRow) -> str:
+    """Return the job's status as a badge; that of a pending job names its state."""
+    if job.status != Status.PENDING:
+        return display.badge(job.status)
+    found = state_of(job.blocked, job.attempts, job.run_at, job.read_at)
+    return display.badge(job.status, found.label)
+
+
+def read_details(jobs: QuerySet[JobRow], may_see: bool) -> None:
+    """Read what details() shows of one page of jobs. `may_see`: the messages of errors."""
+    failed = {job.pk: job for job in jobs if job.status == Status.FAILED}
+    rows = Job.objects.using(jobs.db).filter(pk__in=failed).order_by()
+    errors = dict(rows.values_list("pk", "errors"))
+    for pk, job in failed.items():
+        error = last_error(errors.get(pk))
+        job.last_error = in_short(error if may_see else {**error, "message": ""})
+    running = [job for job in jobs if job.status == Status.RUNNING]
+    workers = Worker.objects.using(jobs.db).filter(
+        name__in={job.worker for job in running}
+    )
+    live = set(workers.live().values_list("name", flat=True))
+    for job in running:
+        job.worker_is_live = job.worker in live
+
+
+def details(job: JobRow) -> str:
+    """Return for the list a failed job's error and time, or a running job's worker."""
+    lines = []
+    if job.status == Status.FAILED and job.finished_at is not None:
+        lines.append(("failed", display.visible(job.last_error, LONGEST_WORDS)))
+        lines.append(
+            ("detail", _("failed %(at)s") % {"at": local_time(job.finished_at)})
+        )
+    elif job.status == Status.RUNNING:
+        if job.worker_is_live:
+            lines.append(("detail", _("%s (alive)") % job.worker))
+        else:
+            lines.append(("failed", _("%s (not seen for a minute)") % job.worker))
+        if job.cancel_requested_at is not None:
+            lines.append(("cancelled", _("cancel requested")))
+    return format_html_join("", '<div class="leasequeue-{}">{}</div>', lines)
+
+
+def jobs_alike(job: Job, column: str, site: str) -> str:
+    """Return the job's task or queue as a link to all jobs that have it."""
+    value = getattr(job, column)
+    return _list(site, "job", value, **{column: value})
+
+
+def worker_link(job: Job, site: str) -> str:
+    """Return the job's worker, as a link while the site has a page of it."""
+    if not job.worker:
+        return EMPTY
+    workers = Worker.objects.using(job._state.db).filter(name=job.worker)
+    for pk in workers.values_list("pk", flat=True):
+        with contextlib.suppress(NoReverseMatch):
+            url = reverse(f"{site}:leasequeue_worker_change", args=[pk])
+            return display.link(url, job.worker)
+    return job.worker
 
 
 def timing(job: JobRow) -> Any:
@@ -121,7 +185,7 @@ def causes(job: JobRow) -> str:
     """Return the causes for which the job is not running, what holds it back now first."""
     found = Job.objects.using(job._state.db).why(job.pk)
     lines = format_html_join(
-        "", "<li>{}</li>", ((sentence(job, cause),) for cause in found)
+        "", "<li>{}</li>", ((display.visible(sentence(job, cause)),) for cause in found)
     )
     return format_html('<ul class="leasequeue-why">{}</ul>', lines)
 
@@ -225,7 +289,9 @@ def _jobs(ids: list[int], site: str) -> str:
 
 def _list(site: str, model: str, text: str, **wanted: str) -> str:
     url = reverse(f"{site}:leasequeue_{model}_changelist")
-    return format_html('<a href="{}?{}">{}</a>', url, urlencode(wanted), text)
+    return format_html(
+        '<a href="{}?{}">{}</a>', url, urlencode(wanted), display.visible(text)
+    )
 
 
 @admin.display(description=gettext_lazy("timeline"))
@@ -238,8 +304,8 @@ def timeline(job: JobRow) -> str:
             "iso": "" if event.at is None else event.at.isoformat(),
             "is_coming": event.at is not None and event.at > job.read_at,
             "kind": event.kind.value,
-            "words": clean_text(event.words, LONGEST_WORDS),
-            "detail": clean_text(event.detail, LONGEST_DETAIL),
+            "words": display.visible(event.words, LONGEST_WORDS),
+            "detail": display.visible(event.detail, LONGEST_DETAIL),
         }
         for event in events
     ]
@@ -286,7 +352,7 @@ def result_of(job: JobRow, step: Any) -> str:
     if step.head is None:
         return ""
     head = display.head_of_result(job, step.head, len(step.head) <= LONGEST_RESULT)
-    return clean_text(head, LONGEST_RESULT)
+    return display.visible(head, LONGEST_RESULT)
 
 
 def show_errors(errors: Any) -> str:
@@ -304,7 +370,7 @@ def _entry(error: Any) -> dict[str, Any]:
         return {"rest": json_text(error)}
     known = {key: error[key] for key in KNOWN if error.get(key) is not None}
     texts = {
-        key: clean_text(
+        key: display.visible(
             value if isinstance(value, str) else json_text(value), LONGEST_TEXT
         )
         for key, value in known.items()

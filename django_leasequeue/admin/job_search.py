@@ -5,17 +5,16 @@ is the box above the list; the periods are the years, months, days and hours the
 """
 
 import contextlib
-import json
-from collections.abc import Iterable
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from django.db.models import Q, QuerySet
+from django.db.models import QuerySet
 from django.utils import formats, timezone
 from django.utils.text import capfirst
 
-from django_leasequeue import db
+from django_leasequeue import clock, db
 from django_leasequeue.admin import base
 from django_leasequeue.admin.job_filters import (
     Range,
@@ -23,13 +22,15 @@ from django_leasequeue.admin.job_filters import (
     Wanted,
     by_index,
     finished,
+    next_to,
+    of_indexed,
     queues,
-    reach,
 )
+from django_leasequeue.db.bounded_reads import keys_by_trigrams
 from django_leasequeue.dedup import MAX_LENGTH
+from django_leasequeue.jobs import search
 from django_leasequeue.models import Job
 from django_leasequeue.states import FINAL
-from django_leasequeue.tasks import registry
 
 # --- Periods: when jobs were dispatched
 #
@@ -165,54 +166,71 @@ def range_of(jobs: QuerySet[Any], period: Period) -> tuple[int, int]:
 
 # --- The search box
 
-# Jobs in whose arguments a text is looked for: milliseconds with short ones, and a second or
-# two where each has tens of kilobytes.
-ARGUMENTS = 2_000
-# Jobs that a search for parts of names finds, the first of the list.
+# Seconds after which a search begins no further step.
+SECONDS = 1.0
+# Jobs that a search outside the list of jobs finds, as for an autocomplete field.
 MOST_FOUND = 1_000
 LARGEST_ID = 2**63 - 1
-# Columns in which a part of a name is searched for.
-PARTS = ("task", "group", "dedup_id", "released_dedup_id")
 
 
-def whole(rows: QuerySet[Job], text: str, where: Range) -> list[int]:
-    """Return the ids of those of the rows whose id, dedup id or group is the text.
+def whole(rows: QuerySet[Job], text: str, where: Range) -> SearchedRange:
+    """Return the jobs whose id, dedup id or group is the text.
 
     However far from the list's begin they are: each by its index.
     """
     if not text.strip() or len(text) > MAX_LENGTH:
-        return []
-    ids = where.sorted(_called(rows, text))[: base.MOST + 1]
-    return SearchedRange(where, ids).ids(rows, base.MOST)
+        return SearchedRange(where, [])
+    ids = where.sorted(_called(rows, text, where))
+    return of_indexed(where, ids, base.MOST)
 
 
 def parts(
-    rows: QuerySet[Job],
-    text: str,
-    within: SearchedRange,
-    arguments: SearchedRange | None,
-) -> list[int]:
-    """Return the ids of those of the rows that have the text in a name or in an argument.
+    rows: QuerySet[Job], wanted: search.Search, within: SearchedRange
+) -> SearchedRange:
+    """Search the rows step by step, until the time is up or a list is full.
 
-    In the names of their task and group, and in a dedup id that they hold or have held, as far as
-    `within` looks; in their arguments as far as `arguments` does. If a task has this very name,
-    also its jobs that ended last, however far from the list's begin.
+    `within`: what the list's filters lead to. Returns the jobs found, as `sure`, and how far the
+    search came.
     """
-    word = text.strip()
-    if not word or len(text) > MAX_LENGTH:
-        return []
-    where = within.where
-    found = {*within.ids(rows.filter(_has(word, PARTS)), MOST_FOUND)}
-    of_task, _ = finished(
-        _jobs(rows), sorted(FINAL), None, word, oldest_first=where.oldest_first
-    )
-    if of_task:
-        of_task_sorted = where.sorted(of_task)[: base.MOST]
-        found.update(SearchedRange(where, of_task_sorted).ids(rows, base.MOST))
-    if arguments is not None:
-        open_rows = rows.filter(task__in=_open_tasks())
-        found.update(arguments.ids(open_rows.filter(_in_arguments(word)), MOST_FOUND))
-    return where.sorted(found)[: base.MOST + 1]
+    deadline = clock.now() + SECONDS
+    jobs, where = _jobs(rows), within.where
+    keys = keys_by_trigrams(jobs.filter(wanted.condition), wanted.word, base.MOST)
+    if keys is not None:
+        within = SearchedRange(where, where.sorted(keys))
+    candidates = rows.filter(wanted.condition)
+    found, looked, last = set[int](), 0, None
+    for step in _steps(jobs, within):
+        found.update(wanted.confirm(rows, step.ids(candidates, search.STEP)))
+        looked, last = looked + step.looked, step.last
+        if len(found) > base.MOST or clock.now() >= deadline:
+            break
+    if last is not None and "\0" not in wanted.word:
+        # If the text is the name of a task, an index has its finished jobs.
+        of_task, _ = finished(
+            jobs, sorted(FINAL), None, wanted.word, where.oldest_first
+        )
+        beyond = SearchedRange(where, where.sorted(of_task)[: base.MOST])
+        found.update(wanted.confirm(rows, beyond.ids(candidates, base.MOST)))
+    return SearchedRange(where, [], frozenset(found), last=last, looked=looked)
+
+
+def _steps(jobs: QuerySet[Job], within: SearchedRange) -> Iterator[SearchedRange]:
+    """Yield the jobs to search, some at a time: those that an index led to, else all."""
+    rest = within.where
+    if within.near is None:
+        for start in range(0, len(within.indexed), search.STEP):
+            ids = within.indexed[start : start + search.STEP]
+            last = within.last if ids[-1] == within.indexed[-1] else ids[-1]
+            yield SearchedRange(rest, ids, last=last, looked=len(ids))
+        return
+    while True:
+        near, last = next_to(jobs, rest, search.STEP)
+        yield SearchedRange(rest, [], near=near, last=last, looked=search.STEP)
+        if last is None:
+            return
+        rest = (
+            rest.within(low=last + 1) if rest.oldest_first else rest.within(high=last)
+        )
 
 
 def anywhere(rows: QuerySet[Job], text: str) -> QuerySet[Job]:
@@ -220,8 +238,12 @@ def anywhere(rows: QuerySet[Job], text: str) -> QuerySet[Job]:
     if not text.strip():
         return rows
     where = Range()
-    ids = whole(rows, text, where)
-    ids = ids or parts(rows, text, reach(_jobs(rows), Wanted(), where, False), None)
+    ids = whole(rows, text, where).ids(rows, MOST_FOUND)
+    if not ids:
+        wanted = search.Search(text, in_arguments=False)
+        ids = where.sorted(
+            parts(rows, wanted, SearchedRange(where, [], near=where)).sure
+        )
     return rows.filter(pk__in=ids[:MOST_FOUND])
 
 
@@ -229,7 +251,7 @@ def _jobs(rows: QuerySet[Job]) -> QuerySet[Job]:
     return Job._base_manager.using(rows.db).order_by()
 
 
-def _called(rows: QuerySet[Job], text: str) -> set[int]:
+def _called(rows: QuerySet[Job], text: str, where: Range) -> set[int]:
     """Return ids of jobs whose id, dedup id or group is the text."""
     jobs, word = _jobs(rows), text.strip()
     # One query for each: with an OR over all of them no database would use its indexes.
@@ -240,32 +262,5 @@ def _called(rows: QuerySet[Job], text: str) -> set[int]:
     # The unique index begins with the queue.
     named = jobs.filter(queue__in=queues(jobs), dedup_id__in={text, word})
     found.update(named.values_list("pk", flat=True))
-    [of_group] = by_index(jobs, Wanted(group=word), Range())
+    [of_group] = by_index(jobs, Wanted(group=word), where)
     return found | of_group.ids
-
-
-def _has(word: str, columns: Iterable[str]) -> Q:
-    parts = Q()
-    for name in columns:
-        parts |= Q(**{f"{name}__contains": word})
-    return parts
-
-
-def _in_arguments(word: str) -> Q:
-    # As the JSON text of a string holds it, and as JSON that the user has typed.
-    words = {word, json.dumps(word)[1:-1]}
-    with contextlib.suppress(ValueError, RecursionError):
-        words.add(json.dumps(json.loads(word), separators=(",", ":")))
-    parts = Q()
-    for one in words:
-        parts |= _has(one, ("args", "kwargs"))
-    return parts
-
-
-def _open_tasks() -> list[str]:
-    """Return the tasks whose arguments may be looked into: those that hide nothing.
-
-    A task that this process does not know may hide some.
-    """
-    hiding = set(registry.redacting())
-    return [name for name in registry.names() if name not in hiding]

@@ -8,7 +8,7 @@ from django.contrib.admin.views.main import ChangeList
 from django.core.paginator import Paginator
 from django.db.models import Exists, OuterRef, Q, QuerySet
 from django.http import HttpRequest
-from django.utils.text import format_lazy
+from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext
 
@@ -20,7 +20,6 @@ from django_leasequeue.admin.display import group
 from django_leasequeue.admin.group_page import GroupPageAdmin
 from django_leasequeue.admin.job_actions import ActingAdmin
 from django_leasequeue.admin.job_filters import (
-    NEXT,
     EndedSinceFilter,
     EndedUntilFilter,
     GroupFilter,
@@ -42,7 +41,7 @@ from django_leasequeue.admin.job_page import (
 from django_leasequeue.jobs import dependencies
 from django_leasequeue.models import Job
 
-STATE = display.column(Job, "status", display.badge)
+STATE = display.of_row(Job, "status", job_page.state)
 TASK = display.column(Job, "task", display.short)
 DEDUP = display.column(Job, "dedup_id", display.short)
 ERRORS = display.column(Job, "errors", show_errors)
@@ -86,6 +85,7 @@ OPTIONAL = {
 
 
 _times = partial(display.columns, Job, clock.local_time)
+_texts = partial(display.columns, Job, display.visible)
 _values = partial(display.columns, Job, display.pretty)
 
 
@@ -136,6 +136,8 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
         "attempts",
         "max_attempts",
         "recoveries",
+        "worker",
+        "cancel_requested_at",
     )
     list_display_links = ("id", TASK)
     hidden = display.OF_JOB
@@ -152,17 +154,19 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
     # By any other column the whole table would be sorted.
     sortable_by = ("id", "age")
     search_fields = ("id",)  # for the box to be there; `search` decides what is found
-    search_help_text = format_lazy(
-        _(
-            "A whole id, dedup id or group. If none is called so, a task, a part of a "
-            "name in the first {count} jobs of the list, or of arguments in the first {few}."
-        ),
-        count=f"{NEXT:,}",
-        few=f"{job_search.ARGUMENTS:,}",
+    search_help_text = _(
+        "An id, a part of a task, group, dedup id or argument, or one argument, as in "
+        "args.customer_id:42. Hidden arguments are not searched, nor others of their task."
     )
 
     fieldsets = (
-        group(None, "task", (STATE, "queue", "priority", "group"), "why", "neighbours"),
+        group(
+            None,
+            "why",
+            "task_link",
+            (STATE, "queue_link", "priority", *_texts("group")),
+            "neighbours",
+        ),
         group(_("Timeline"), TIMELINE),
         group(
             _("Times"),
@@ -186,23 +190,28 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
         ),
         group(
             _("Lease"),
-            ("worker", *_times("processing_until")),
-            ("processing_token", "last_token"),
+            ("worker_link", *_times("processing_until")),
             "worker_ids",
         ),
         group(
             _("Dedup"),
-            ("dedup_id", "released_dedup_id"),
+            _texts(*_ID),
             "dedup_holder",
             ("dedup_hold", "dedup_ttl", *_times("dedup_until"), "rerun"),
             ("suppressed", *_times("last_suppressed_at")),
         ),
         group(
             _("Concurrency and schedule"),
-            ("concurrency_key", "concurrency_limit", "blocked", "awaited_group"),
+            (
+                *_texts("concurrency_key"),
+                "concurrency_limit",
+                "blocked",
+                "awaited_group",
+            ),
             *_values("limits"),
             ("schedule", *_times("tick")),
         ),
+        group(_("Lease tokens"), ("processing_token", "last_token")),
     )
 
     def has_see_arguments_permission(self, request: HttpRequest) -> bool:
@@ -279,7 +288,22 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
     @admin.display(description=_("waits or runs"))
     def timing(self, job: JobRow) -> Any:
         """How long it waits, runs or ran, or when it is due, by the database's clock."""
-        return timing(job)
+        return format_html("{}{}", job_page.details(job), timing(job))
+
+    @admin.display(description=_("task"))
+    def task_link(self, job: JobRow) -> str:
+        """The task, as a link to its jobs."""
+        return job_page.jobs_alike(job, "task", self.admin_site.name)
+
+    @admin.display(description=_("queue"))
+    def queue_link(self, job: JobRow) -> str:
+        """The queue, as a link to its jobs."""
+        return job_page.jobs_alike(job, "queue", self.admin_site.name)
+
+    @admin.display(description=_("worker"))
+    def worker_link(self, job: JobRow) -> str:
+        """The worker that claimed the job last, as a link to its page."""
+        return job_page.worker_link(job, self.admin_site.name)
 
     @admin.display(description=_("why"))
     def why(self, job: JobRow) -> str:

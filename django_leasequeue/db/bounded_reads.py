@@ -5,6 +5,7 @@ and conditions on the columns that lead it.
 """
 
 import contextlib
+import re
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Any
@@ -304,6 +305,29 @@ def indexes_only(using: str) -> Iterator[None]:
         if is_within:
             put_back = ", ".join(f"set_config('{kind}', %s, true)" for kind in _KINDS)
             cursor.execute(f"SELECT {put_back}", before)
+
+
+def keys_by_trigrams(rows: QuerySet[Any], word: str, most: int) -> list[int] | None:
+    """Return the keys of rows that are filtered by `word`, through the project's search index.
+
+    None if there is no such index (see docs/operations.md), if the word has no trigram, or if
+    there are more than `most` rows.
+    """
+    connection = connections[rows.db]
+    if connection.vendor != "postgresql" or not re.search("[A-Za-z0-9]{3}", word):
+        return None
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT 1 FROM pg_index WHERE indexrelid = to_regclass('leasequeue_search')"
+            " AND indisvalid"
+        )
+        if cursor.fetchone() is None:
+            return None
+        with indexes_only(rows.db):
+            # A bitmap is the only way to read a GIN index.
+            cursor.execute("SELECT set_config('enable_bitmapscan', 'on', true)")
+            keys = list(rows.order_by().values_list("pk", flat=True)[: most + 1])
+    return keys if len(keys) <= most else None
 
 
 def awaited_groups(using: str, after: str, most: int) -> list[str]:

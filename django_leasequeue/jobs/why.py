@@ -225,9 +225,14 @@ def _awaits_group(seen: JobView) -> list[Cause]:
     group = mine.values_list("group_wait__group", flat=True).first()
     unfinished = [Status.PENDING, Status.RUNNING]
     left = seen.rows.filter(group=group, status__in=unfinished).order_by()
-    count = left[:MOST_COUNTED].count() if group is not None else 0
-    data = {"group": group, "left": count}
-    if not count:
+    count = left[: MOST_COUNTED + 1].count() if group is not None else 0
+    data = {"group": group, "left": min(count, MOST_COUNTED)}
+    if count > MOST_COUNTED:
+        data["more"] = True
+        sentence = _(
+            "It waits for the group “%(group)s”, of which more than %(left)d jobs wait or run."
+        )
+    elif not count:
         sentence = _(
             "The group “%(group)s” that it waits for is done, so it starts as soon as a "
             "worker looks."

@@ -32,7 +32,7 @@ from django_leasequeue.worker.log import plural
 
 # Jobs that one call changes; it can be called again.
 MOST = 10_000
-# Ids that are named in one sentence.
+# Ids that are named in one sentence, and tasks in one question.
 _NAMED = 20
 
 
@@ -166,35 +166,49 @@ def _check(console: Console, options: dict[str, Any], found: Iterable[int]) -> N
             console.warnings.text(text)
 
 
-def _found(console: Console, statuses: list[str]) -> dict[int, str]:
-    """Return the status of each job that is meant, by id."""
+def _found(console: Console, statuses: list[str]) -> dict[int, Any]:
+    """Return status, task and queue of each job that is meant, by id."""
     arguments = console.arguments
     if not arguments["ids"] and not is_filtered(console):
         raise wrong(
-            "Name jobs by their ids, or choose them by --queue, --task, --status, --group or "
-            "--older-than."
+            "Name jobs by their ids, or choose them by --queue, --task, --status, --state, "
+            "--group, --older-than, --since or --until."
         )
+    limit = arguments["limit"]
+    if limit > MOST:
+        raise wrong(
+            f"One call changes at most {MOST:,} jobs: lower --limit, and repeat the call."
+        )
+    if len(set(arguments["ids"])) > limit:
+        raise wrong(f"More ids are named than --limit allows ({limit:,}): name fewer.")
     jobs = chosen(console, None if arguments["ids"] else statuses)
     if arguments["ids"]:
         # No job has another, which some drivers can't even ask for.
         ids = [pk for pk in arguments["ids"] if 0 < pk <= BigIntegerField.MAX_BIGINT]
         jobs = jobs.filter(pk__in=ids)
-    found = list(jobs.values_list("pk", "status")[: arguments["limit"] + 1])
-    if len(found) > arguments["limit"]:
+    found = list(
+        jobs.values_list("pk", "status", "task", "queue", named=True)[: limit + 1]
+    )
+    if len(found) > limit:
         found.pop()
         console.warnings.text(
             f"More match; these are the newest {arguments['limit']} (--limit). Call it again for "
             "the rest."
         )
-    return dict(found)
+    return {job.pk: job for job in found}
 
 
-def _is_confirmed(console: Console, verb: str, found: dict[int, str]) -> bool:
+def _is_confirmed(console: Console, verb: str, found: dict[int, Any]) -> bool:
     if console.arguments["yes"]:
         return True
     if console.wants_json or not sys.stdin.isatty():
         raise wrong("There is nobody to ask: add --yes.")
-    numbers = Counter(found.values())
+    kinds = Counter((job.task, job.queue) for job in found.values()).most_common()
+    for (task, queue), count in kinds[:_NAMED]:
+        console.screen.text(f"{plural(count, 'job')} of {task} in queue {queue}")
+    if others := sum(count for _, count in kinds[_NAMED:]):
+        console.screen.text(f"{plural(others, 'job')} of other tasks and queues")
+    numbers = Counter(job.status for job in found.values())
     parts = ", ".join(
         f"{number} {status}" for status, number in sorted(numbers.items())
     )

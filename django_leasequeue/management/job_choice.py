@@ -4,24 +4,33 @@ All verbs are called with a `Console`: the database, the screen, and the options
 """
 
 import contextlib
-from argparse import ArgumentParser
+from argparse import ArgumentParser, ArgumentTypeError
 from collections.abc import Iterable
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any
 
 from django.core.management.base import CommandError
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
+from django.utils import timezone
 
 from django_leasequeue import db
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs.queues import unknown_queue_message, unknown_queues
-from django_leasequeue.management.terminal import Screen, a_span, add_database, as_json
+from django_leasequeue.jobs.search import State, in_state
+from django_leasequeue.management.terminal import (
+    Screen,
+    a_span,
+    add_database,
+    an_instant,
+    as_json,
+)
 from django_leasequeue.models import Job
-from django_leasequeue.states import Status
+from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 
-_FILTERS = ("queue", "task", "status", "group", "older_than")
+_FILTERS = ("queue", "task", "status", "state", "group", "older_than", "since", "until")
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +65,8 @@ class Console:
 def chosen(console: Console, statuses: list[str] | None = None) -> QuerySet[Job]:
     """Return the jobs that the filters leave, newest first. `statuses`: unless given."""
     arguments, jobs = console.arguments, console.jobs.order_by("-pk")
+    if arguments["state"] is not None:
+        jobs, statuses = jobs.filter(in_state(arguments["state"])), None
     statuses = arguments["status"] or statuses
     if statuses:
         jobs = jobs.filter(status__in=statuses)
@@ -67,6 +78,12 @@ def chosen(console: Console, statuses: list[str] | None = None) -> QuerySet[Job]
         jobs = jobs.filter(group=arguments["group"])
     if arguments["older_than"] is not None:
         jobs = jobs.filter(created_at__lt=db.DatabaseNow(-arguments["older_than"]))
+    for name, lookup in (("since", "gte"), ("until", "lt")):
+        if (at := arguments[name]) is not None:
+            ended = Q(**{f"finished_at__{lookup}": at})
+            if not statuses or not FINAL.issuperset(statuses):
+                ended |= Q(finished_at=None, **{f"created_at__{lookup}": at})
+            jobs = jobs.filter(ended)
     return jobs
 
 
@@ -131,6 +148,9 @@ def add_filters(parser: ArgumentParser, *, limit: int) -> None:
         choices=[status.value for status in Status],
         help="In this status; may be given several times.",
     )
+    parser.add_argument(
+        "--state", choices=State.values, help="Pending, and in this state."
+    )
     parser.add_argument("--group", metavar="LABEL", help="Of this group.")
     parser.add_argument(
         "--older-than",
@@ -139,11 +159,34 @@ def add_filters(parser: ArgumentParser, *, limit: int) -> None:
         help="Dispatched longer ago than this: seconds, or such as 15m, 2h, 7d.",
     )
     parser.add_argument(
+        "--since",
+        type=_a_time,
+        metavar="TIME",
+        help="Ended then or later; if it has not ended, dispatched then or later. Such as "
+        "2049-07-01T08:00, midnight, or 2h for two hours ago.",
+    )
+    parser.add_argument(
+        "--until", type=_a_time, metavar="TIME", help="The same, but before then."
+    )
+    parser.add_argument(
         "--limit",
         type=_a_limit,
         default=limit,
         metavar="N",
         help=f"At most so many, the newest first. Default: {limit}.",
+    )
+
+
+def _a_time(text: str) -> datetime | db.DatabaseNow:
+    if text == "midnight":
+        now = datetime.now(timezone.get_current_timezone())
+        return now.replace(hour=0, minute=0, second=0, microsecond=0)
+    with contextlib.suppress(ArgumentTypeError):
+        return an_instant(text)
+    with contextlib.suppress(ArgumentTypeError):
+        return db.DatabaseNow(-a_span(text))
+    raise ArgumentTypeError(
+        f"{text!r} is no time; write 2049-07-01T08:00, midnight, or 2h for two hours ago."
     )
 
 

@@ -17,7 +17,9 @@ from django_leasequeue.dedup import expired
 from django_leasequeue.fields import NOW, BrokenJSON
 from django_leasequeue.history import Event
 from django_leasequeue.jobs import dependencies, groups
-from django_leasequeue.jobs.causes import Kind
+from django_leasequeue.jobs.actions import batches
+from django_leasequeue.jobs.causes import Kind, in_short, last_error
+from django_leasequeue.jobs.search import Search, state_of
 from django_leasequeue.management.job_choice import (
     Console,
     add_common,
@@ -28,7 +30,7 @@ from django_leasequeue.management.job_choice import (
     wrong,
 )
 from django_leasequeue.management.terminal import a_span
-from django_leasequeue.models import Job, Step
+from django_leasequeue.models import Job, Step, Worker
 from django_leasequeue.monitoring import (
     MOST_COUNTED,
     QueueFigures,
@@ -63,6 +65,12 @@ _COLUMNS = (
 
 def add_list_arguments(parser: ArgumentParser) -> None:
     """Add the verb's options."""
+    parser.add_argument(
+        "--search",
+        metavar="TEXT",
+        help="With this text in its task, group, dedup id or arguments; or with this argument, as "
+        "in args.customer_id:42. Not in the arguments of tasks that hide any, or are unknown.",
+    )
     add_filters(parser, limit=50)
     add_common(parser)
 
@@ -70,23 +78,80 @@ def add_list_arguments(parser: ArgumentParser) -> None:
 def list_jobs(console: Console) -> str | None:
     """Print the list."""
     limit = console.arguments["limit"]
-    listed = with_now(chosen(console)).annotate(has_expired=expired())
-    found = list(
-        listed.values(*_COLUMNS, "now", "expires_at", "has_expired")[: limit + 1]
-    )
+    found = _listed(console, limit + 1)
     rows = found[:limit]
+    more = f"There are more; the newest {limit} are listed (--limit)."
     if console.wants_json:
-        console.json([{name: row[name] for name in _COLUMNS} for row in rows])
+        console.json(
+            [{name: row[name] for name in (*_COLUMNS, "state")} for row in rows]
+        )
+        if len(found) > limit:
+            console.warnings.text(more)
         return None
     if not rows:
         console.screen.text("No job matches.")
         warn_of_misspelt(console)
         return None
-    titles = ("id", "status", "queue", "task", "dedup id", "attempts", "when")
-    console.screen.table(titles, map(_job_cells, rows), {"queue", "task", "dedup id"})
+    titles: tuple[str, ...] = (
+        "id",
+        "status",
+        "queue",
+        "task",
+        "dedup id",
+        "attempts",
+        "when",
+    )
+    cells = [_job_cells(row) for row in rows]
+    notes = _notes(console, rows)
+    if notes:
+        titles += ("note",)
+    noted = [(*one, notes.get(one[0], "")) for one in cells] if notes else cells
+    if console.screen.fits(titles, noted):
+        console.screen.table(titles, noted, ())
+    else:
+        for pk, status, queue, task, dedup_id, attempts, when in cells:
+            console.screen.text(f"{pk}  {status}  {task}")
+            console.screen.text(f"  queue {queue}, attempts {attempts}, {when}")
+            if dedup_id is not None:
+                console.screen.text(f"  dedup id {dedup_id}")
+            if pk in notes:
+                console.screen.text(f"  {notes[pk]}")
     if len(found) > limit:
-        console.screen.text(f"There are more; the newest {limit} are listed (--limit).")
+        console.screen.text(more)
     return None
+
+
+def _listed(console: Console, count: int) -> list[dict[str, Any]]:
+    """Return the newest rows that the filters and the search leave."""
+    jobs = chosen(console)
+    others = ("now", "expires_at", "has_expired", "blocked", "cancel_requested_at")
+    rows = with_now(jobs).annotate(has_expired=expired()).values(*_COLUMNS, *others)
+    found: list[dict[str, Any]] = []
+    if text := console.arguments["search"]:
+        for ids in batches(Search(text, in_arguments=True).newest(jobs, count)):
+            found[:0] = rows.filter(pk__in=ids)
+    else:
+        found += rows[:count]
+    for row in found:
+        state = state_of(row["blocked"], row["attempts"], row["run_at"], row["now"])
+        row["state"] = state.value if row["status"] == Status.PENDING else None
+    return found
+
+
+def _notes(console: Console, rows: list[dict[str, Any]]) -> dict[int, str]:
+    """Return by id a pending job's state, a failed job's error, and a running job's worker."""
+    notes = {row["id"]: row["state"] for row in rows if row["state"]}
+    for ids in batches(row["id"] for row in rows if row["status"] == Status.FAILED):
+        for pk, errors in console.jobs.filter(pk__in=ids).values_list("pk", "errors"):
+            notes[pk] = in_short(last_error(errors))
+    running = [row for row in rows if row["status"] == Status.RUNNING]
+    names = Worker.objects.using(console.database).live().values_list("name", flat=True)
+    live = set(names) if running else set()
+    for row in running:
+        seen = "alive" if row["worker"] in live else "not seen for a minute"
+        asked = ", cancel requested" if row["cancel_requested_at"] else ""
+        notes[row["id"]] = f"{row['worker']} ({seen}){asked}"
+    return notes
 
 
 def _job_cells(row: dict[str, Any]) -> tuple[Any, ...]:
@@ -145,7 +210,9 @@ def show_group(console: Console) -> str | None:
     console.screen.facts((name, str(count)) for name, count in group.counts.items())
     if group.followers:
         console.screen.gap()
-        console.screen.text("Followed by:")
+        count = len(group.followers)
+        cut = f" (the first {count})" if count == groups.MOST_FOLLOWERS else ""
+        console.screen.text(f"Followed by{cut}:")
         console.screen.table(titles, group.followers, {"task"})
     return None
 
@@ -210,13 +277,19 @@ def show_job(console: Console) -> str | None:
     if any(links.values()):
         console.screen.gap()
         console.screen.facts(
-            (name, ", ".join(map(repr, named)))
+            (
+                name
+                if len(named) < MOST_LINKS
+                else f"{name} (the first {len(named):,})",
+                ", ".join(map(repr, named)),
+            )
             for name, named in links.items()
             if named
         )
     if steps:
         console.screen.gap()
-        console.screen.text("Steps of this round:")
+        cut = f" (the newest {MOST_STEPS})" if len(steps) == MOST_STEPS else ""
+        console.screen.text(f"Steps of this round{cut}:")
         titles = ("name", "result", "seconds", "recorded at", "attempt", "worker")
         console.screen.table(
             titles, map(_step_cells, steps), {"name", "result", "worker"}

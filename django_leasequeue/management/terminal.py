@@ -19,7 +19,9 @@ from django.core.management.base import CommandError, OutputWrapper
 from django.db import Error, connections, router
 from django.db.models import QuerySet
 from django.utils import timezone
+from rich.cells import cell_len
 from rich.console import Console
+from rich.style import Style
 from rich.table import Table
 from rich.text import Text
 
@@ -66,6 +68,10 @@ class Screen:
 
         `fold`: titles of columns that go over several lines where there is little room.
         """
+        rows = list(rows)
+        if self.fits(titles, rows):
+            self._write_padded(titles, rows)
+            return
         table = Table(box=None, pad_edge=False, header_style="bold")
         for title in titles:
             shown = Text(safe(title, self._encoding))
@@ -82,7 +88,7 @@ class Screen:
         if not self._is_terminal:
             return True
         widths = [
-            max(self._cell(value).cell_len for value in column)
+            max(cell_len(self._shown(value)) for value in column)
             for column in zip(titles, *rows, strict=True)
         ]
         return sum(widths) + 2 * (len(widths) - 1) <= Console(file=io.StringIO()).width
@@ -105,6 +111,27 @@ class Screen:
     def text(self, text: str, *, lines: bool = False) -> None:
         """Write a text. `lines`: whether its line breaks are kept."""
         self._say(safe(text, self._encoding, lines=lines))
+
+    def _shown(self, value: Any) -> str:
+        return "-" if value is None else safe(value, self._encoding)
+
+    def _write_padded(
+        self, titles: Sequence[str], rows: Iterable[Sequence[Any]]
+    ) -> None:
+        """Write a table in which nothing folds. Rich's layout takes minutes for 100,000 rows."""
+        table = [[self._shown(value) for value in row] for row in (titles, *rows)]
+        widths = [max(map(cell_len, column)) for column in zip(*table, strict=True)]
+        lines: list[str] = []
+        for row in table:
+            line = ""
+            for text, width in zip(row, widths, strict=True):
+                style = _STYLES.get(text) if lines else "bold"
+                line += (
+                    Style.parse(style).render(text) if style and self._color else text
+                )
+                line += " " * (width - cell_len(text) + 2)
+            lines.append(line.rstrip())
+        self._say("\n".join(lines))
 
     def _cell(self, value: Any, *, lines: bool = False) -> Text:
         if value is None:

@@ -7,7 +7,9 @@ from datetime import UTC, datetime
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
+from django_leasequeue.admin import job_search
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.jobs import search
 from django_leasequeue.models import Step
 
 JOBS = "/admin/leasequeue/job/"
@@ -23,6 +25,12 @@ def limit_figures(monkeypatch, **limits):
             for bound, value in limits.items():
                 if hasattr(module, bound):
                     monkeypatch.setattr(module, bound, value)
+
+
+def one_step(monkeypatch, jobs=2):
+    """Let the time of a search be up after so many jobs."""
+    monkeypatch.setattr(search, "STEP", jobs)
+    monkeypatch.setattr(job_search, "SECONDS", 0)
 
 
 def step_of(job, **values):

@@ -227,7 +227,7 @@ def test_jobs_of_another_database(admin_client, settings):
     assert listed(admin_client) == [job.pk]
     assert list(found(admin_client, "only-there")) == [job]
     assert "?queue=elsewhere" in page(admin_client, JOBS)
-    assert line_of(page_of(admin_client, job), "queue") == "elsewhere"
+    assert line_of(page_of(admin_client, job), "queue_link") == "elsewhere"
 
 
 def test_schema_behind_the_code(admin_client, caplog):

@@ -16,11 +16,12 @@ from tests.admin.pages import (
     found,
     line_of,
     listed,
+    one_step,
     page,
     page_of,
     statements,
 )
-from tests.factories import JobFactory
+from tests.factories import JobFactory, make_worker
 
 AROUND = ("SAVEPOINT", "RELEASE SAVEPOINT")
 
@@ -33,7 +34,7 @@ def test_list(admin_client):
     JobFactory(failed=True, queue="mail", created_at=DatabaseNow(-timedelta(hours=3)))
     html = page(admin_client, JOBS)
     for text in (
-        '<span class="leasequeue-status leasequeue-pending">Pending</span>',
+        '<span class="leasequeue-status leasequeue-pending">Ready</span>',
         '<span class="leasequeue-status leasequeue-failed">Failed</span>',
         "tests.tasks.add",
         "receipt:7",
@@ -92,6 +93,33 @@ def test_attempts_and_recoveries(admin_client):
     JobFactory(attempts=1, max_attempts=5, recoveries=2, suspect=1)
     html = page(admin_client, JOBS)
     assert column_of(html, "attempts_made") == "1 / 5, 2 recoveries"
+
+
+def test_errors_workers_and_states(admin_client):
+    error = {"exception_class": "shop.Declined", "message": "<no>\u202e\nsecond line"}
+    JobFactory(failed=True, errors=[error], finished_at=NOON)
+    JobFactory(leased=True, worker="gone", cancel_requested_at=NOON)
+    worker = make_worker()
+    job = JobFactory(leased=True, worker=worker.name, args=["a\u202eb"])
+    JobFactory(scheduled=True, attempts=1)
+    html = page(admin_client, JOBS)
+    for text in (
+        r"Declined: &lt;no&gt;\u202e…<",
+        f"failed {local_time(NOON)}",
+        "gone (not seen for a minute)",
+        "cancel requested",
+        f"{worker.name} (alive)",
+        ">Retrying</span>",
+    ):
+        assert text in html
+    html = page_of(admin_client, job)
+    assert r"a\u202eb" in html
+    for url in (
+        f"{WORKERS}{worker.pk}/change/",
+        f"{JOBS}?queue=default",
+        f"{JOBS}?task={job.task}",
+    ):
+        assert f'href="{url}"' in html
 
 
 def column_of(html, name):
@@ -296,7 +324,7 @@ def test_search_for_a_dedup_id_goes_through_the_index(admin_client, monkeypatch)
     """A whole id is found however old its job is; a part of one only among the newest."""
     old = JobFactory(dedup_id="receipt:7", queue="mail")
     JobFactory.create_batch(3)
-    monkeypatch.setattr(job_filters, "NEXT", 2)
+    one_step(monkeypatch)
     assert list(found(admin_client, "receipt:7")) == [old]
     assert list(found(admin_client, "receipt")) == []
     assert list(found(admin_client, str(old.pk))) == [old]

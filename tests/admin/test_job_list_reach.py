@@ -7,10 +7,10 @@ import pytest
 from django.db import connection
 
 from django_leasequeue import db
-from django_leasequeue.admin import JobAdmin, base, job_filters, job_search
+from django_leasequeue.admin import JobAdmin, base, job_filters
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import GroupWait, Job
-from tests.admin.pages import JOBS, listed, page, statements
+from tests.admin.pages import JOBS, listed, one_step, page, statements
 from tests.factories import JobFactory
 from tests.many_jobs import analyze, multiply
 from tests.query_plans import watched
@@ -313,8 +313,7 @@ def test_172_no_list_looks_at_the_whole_table(admin_client, monkeypatch):
     """With bounds of a hundred: as many statements of 5,000 jobs as of ten, each bounded."""
     for (module, name), few in FEW.items():
         monkeypatch.setattr(module, name, few)
-    monkeypatch.setattr(job_search, "ARGUMENTS", 50)
-    monkeypatch.setattr(job_search, "MOST_FOUND", 50)
+    one_step(monkeypatch, 5)
     kinds = [
         JobFactory(succeeded=True),
         JobFactory(failed=True),

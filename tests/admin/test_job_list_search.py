@@ -4,11 +4,16 @@ from contextlib import contextmanager
 
 import pytest
 from django.contrib.auth.models import Permission
+from django.db import connection
 
-from django_leasequeue.admin import job_filters, job_search
+from django_leasequeue.admin import base, job_search
+from django_leasequeue.jobs import search
 from django_leasequeue.models import Job
-from tests.admin.pages import JOBS, found, page
+from tests import documents
+from tests.admin.actions import asked, fields
+from tests.admin.pages import JOBS, found, listed, one_step, page
 from tests.factories import JobFactory
+from tests.processes import ROOT
 
 
 @contextmanager
@@ -30,19 +35,73 @@ def test_arguments_are_searched(admin_client):
         assert list(found(admin_client, term)) == [], term
 
 
-def test_arguments_are_searched_among_the_first_of_the_list(admin_client, monkeypatch):
-    """They are wide, so fewer jobs are looked through, which the page says."""
-    monkeypatch.setattr(job_search, "ARGUMENTS", 2)
-    monkeypatch.setattr(job_filters, "NEXT", 3)
-    JobFactory(args=["needle"])
-    near = JobFactory(args=["needle"])
-    JobFactory(args=["hay"])
-    assert list(found(admin_client, "needle")) == [near]
-    JobFactory(args=["hay"])
-    html = page(admin_client, JOBS + "?q=needle")
-    assert "0 jobs" in html
-    assert "Looked through 3 jobs, down to job" in html
-    assert "Looked into the arguments of the first 2 only." in html
+def test_a_search_goes_on_until_its_time_is_up(admin_client, monkeypatch):
+    """Then the list says so, and so does an action on all that it found."""
+    monkeypatch.setattr(search, "STEP", 2)
+    monkeypatch.setattr(job_search, "SECONDS", 3600)
+    far, _, _, _, near = (
+        JobFactory(args=[word]) for word in ("needle", "a", "b", "c", "needle")
+    )
+    queries = ("?q=needle", "?q=needle&queue=default")
+    for query in queries:
+        assert listed(admin_client, query) == [near.pk, far.pk]
+        assert "Go on from there" not in page(admin_client, JOBS + query)
+    one_step(monkeypatch)
+    for query in queries:
+        assert listed(admin_client, query) == [near.pk]
+        assert "Go on from there" in page(admin_client, JOBS + query)
+    url = JOBS + queries[0]
+    assert "more may match" in asked(
+        admin_client, "cancel", near, url=url, select_across="1"
+    )
+    html = asked(admin_client, "cancel", far, url=url)
+    assert fields(html)["jobs"] == str(far.pk)
+    assert "more may match" not in html
+
+
+def test_a_confirmation_names_tasks_and_says_what_is_cut(admin_client, monkeypatch):
+    monkeypatch.setattr(base, "MOST", 2)
+    job, *_ = JobFactory.create_batch(3, group="import", queue="mail")
+    for query in ("?q=impor", "?queue=mail"):
+        html = asked(admin_client, "cancel", job, url=JOBS + query, select_across="1")
+        assert "There are more; these are the first 2" in html
+        assert "add</th><td>mail</td><td>2</td>" in html
+
+
+def test_search_by_argument(admin_client):
+    """Given by position or by name, and never as a part of a longer value."""
+    by_position = JobFactory(args=[42, {"id": "Zoë"}])
+    by_name = JobFactory(args=[], kwargs={"a": "42", "b": [7, 8]})
+    JobFactory(args=[420, 42])
+    for term, jobs in {
+        "args.a:42": [by_name, by_position],
+        'args.a:"42"': [by_name],
+        "args.0:42": [by_position],
+        "args.b.id:Zoë": [by_position],
+        "args.b:8": [by_name],
+        "args.a.b:42": [],
+    }.items():
+        assert list(found(admin_client, term)) == jobs, term
+
+
+@pytest.mark.skipif(connection.vendor != "postgresql", reason="an index of PostgreSQL")
+def test_the_documented_index_reaches_every_job(admin_client, monkeypatch):
+    [sql] = documents.blocks("sql", (ROOT / "docs/operations.md").read_text())
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT 1 FROM pg_available_extensions WHERE name = 'pg_trgm'")
+        if cursor.fetchone() is None:
+            pytest.skip("this server was built without pg_trgm")
+        cursor.execute(sql.replace("CONCURRENTLY", ""))
+    one_step(monkeypatch)
+    far = JobFactory(args=["needle"])
+    JobFactory.create_batch(3)
+    assert list(found(admin_client, "args.a:needle")) == [far]
+    assert list(found(admin_client, "needle")) == [far]
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT pg_stat_get_xact_numscans('leasequeue_search'::regclass)"
+        )
+        assert cursor.fetchone()[0] > 0
 
 
 def test_no_user_searches_what_they_may_not_see(
@@ -60,6 +119,9 @@ def test_no_user_searches_what_they_may_not_see(
     viewer.user_permissions.add(Permission.objects.get(codename="view_job"))
     client.force_login(viewer)
     assert list(found(client, "s3cret")) == []
+    assert list(found(client, "args.a:s3cret")) == []
+    JobFactory(failed=True)
+    assert ">ValueError<" in page(client, JOBS)
     for name in ("args", "result", "errors", "next_args", "progress"):
         url = f"{JOBS}?{name}__contains=s3cret"
         assert admin_client.get(url).status_code == 400
@@ -83,7 +145,7 @@ def test_whole_names_come_alone(admin_client):
 
 def test_a_task_is_found_however_old_its_jobs_are(admin_client, monkeypatch):
     """Those that have ended, by the index; others as far as the search looks."""
-    monkeypatch.setattr(job_filters, "NEXT", 2)
+    one_step(monkeypatch)
     old = JobFactory(task="shop.tasks.seldom", failed=True)
     JobFactory.create_batch(3)
     assert list(found(admin_client, "shop.tasks.seldom")) == [old]
@@ -93,7 +155,7 @@ def test_a_task_is_found_however_old_its_jobs_are(admin_client, monkeypatch):
 @pytest.mark.parametrize("order, first", [("", -1), ("&o=1", 0)])
 def test_a_search_begins_where_the_list_does(admin_client, monkeypatch, order, first):
     """And goes on from there by a link, to the last job there is."""
-    monkeypatch.setattr(job_filters, "NEXT", 2)
+    one_step(monkeypatch)
     jobs = [job.pk for job in JobFactory.create_batch(5, task="shop.tasks.send_mail")]
     seen, url = [], f"?q=send{order}"
     while url:

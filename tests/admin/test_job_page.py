@@ -46,6 +46,7 @@ def test_page_has_every_column(model, shows):
     names = names - extra | {"id"}
     if model is Job:
         names |= {"attempts", "max_attempts", "group_wait", "dependencies"}
+    names = {name.removesuffix("_link") for name in names}
     assert names == {field.name for field in model._meta.get_fields()}
 
 
@@ -307,7 +308,7 @@ def test_values_too_long_or_too_odd_for_a_page(admin_client):
 def test_task_and_status_that_this_release_does_not_know(admin_client):
     """Cases 174 and 186: a newer release's rows, or a removed function's, render."""
     job = JobFactory(task="shop.gone")
-    assert line_of(page_of(admin_client, job), "task") == "shop.gone"
+    assert line_of(page_of(admin_client, job), "task_link") == "shop.gone"
     assert display.badge("paused<b>") == (
         '<span class="leasequeue-status leasequeue-unknown">paused&lt;b&gt;</span>'
     )

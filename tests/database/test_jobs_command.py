@@ -14,10 +14,10 @@ from django.utils import translation
 from django_leasequeue import cron, every
 from django_leasequeue.clock import local_time
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import actions
+from django_leasequeue.jobs import actions, search
 from django_leasequeue.management import job_reports
 from django_leasequeue.management.commands.jobs import VERBS
-from django_leasequeue.models import Job, Queue, Schedule
+from django_leasequeue.models import GroupWait, Job, Queue, Schedule
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from tests.admin.pages import limit_figures, step_of
@@ -60,6 +60,44 @@ def jobs(capsys):
     return run
 
 
+def test_list_by_search_state_and_time(jobs, monkeypatch):
+    monkeypatch.setattr(search, "STEP", 1)
+    long_ago = DatabaseNow(-3 * 86400)
+    old = JobFactory(failed=True, args=[42], created_at=long_ago, finished_at=long_ago)
+    new = JobFactory(failed=True, args=[420], created_at=long_ago)
+    waiting = JobFactory(scheduled=True, args=[42])
+    for option, wanted in {
+        "--search=42": [waiting, new, old],
+        "--search=args.a:42": [waiting, old],
+        "--state=scheduled": [waiting],
+        "--since=1d": [waiting, new],
+        "--until=1d": [old],
+        "--until=2001-01-01T00:00": [],
+    }.items():
+        found = jobs("list", option, "--json").json
+        assert [one["id"] for one in found] == [job.pk for job in wanted], option
+    assert jobs("list", "--until=midnight", "--json").json[-1]["id"] == old.pk
+    assert "is no time" in jobs("list", "--since=soon").err
+    assert jobs("retry", "--since=1d", "--yes", "--json").json["retried"] == [new.pk]
+
+
+def test_list_splits_no_name_on_a_narrow_terminal(jobs, monkeypatch):
+    job = JobFactory(failed=True, task="shop.tasks." + "long" * 10, dedup_id="x" * 40)
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    said = jobs("list")
+    assert max(map(len, said.lines)) <= 80
+    for text in (job.task, job.dedup_id, "ValueError: as asked"):
+        assert text in said.out
+
+
+def test_why_says_that_it_stopped_counting(jobs, monkeypatch):
+    monkeypatch.setattr("django_leasequeue.jobs.why.MOST_COUNTED", 2)
+    JobFactory.create_batch(3, group="import")
+    job = GroupWait.objects.create(job=JobFactory(blocked=2), group="import").job
+    assert "more than 2 jobs wait or run" in jobs("why", job.pk).out
+
+
 def listed(said):
     return [int(line.split()[0]) for line in said.lines[1:]]
 
@@ -78,7 +116,14 @@ def test_list(jobs):
     said = jobs("list")
     assert said.code == 0
     assert listed(said) == ids(made)[::-1]
-    head, failed, running, later, mail = said.lines
+    start = said.lines[0].index("note")
+    assert [line[start:] for line in said.lines[1:]] == [
+        "ValueError: as asked",
+        "another worker (not seen for a minute)",
+        "scheduled",
+        "ready",
+    ]
+    head, failed, running, later, mail = (line[:start].rstrip() for line in said.lines)
     assert head.split("  ")[0] == "id"
     assert failed.endswith("3 minutes ago") and " failed " in failed
     assert " running " in running and running.endswith("for 2 minutes")
@@ -90,7 +135,7 @@ def test_only_why_speaks_another_language(jobs):
     """Its sentences are translated; of what other verbs say only parts would be."""
     job = JobFactory(failed=True, finished_at=DatabaseNow(-181))
     with translation.override("de"):
-        assert jobs("list").lines[-1].endswith("3 minutes ago")
+        assert "3 minutes ago" in jobs("list").out
         assert "gescheitert" in jobs("why", job.pk).out
         assert "within 1 hour" in jobs("stats").out
 
@@ -519,7 +564,9 @@ def test_it_asks_with_counts(jobs, monkeypatch, typed, status):
     JobFactory(leased=True)
     monkeypatch.setattr(sys, "stdin", Keyboard(typed))
     said = jobs("cancel", "--queue=default")
-    assert said.out.startswith("Cancel 2 jobs (1 pending, 1 running)? [y/N] ")
+    assert said.out.startswith(
+        "2 jobs of tests.tasks.add in queue default\nCancel 2 jobs (1 pending, 1 running)? [y/N] "
+    )
     assert row(waiting)["status"] == status
     assert said.code == (1 if status == "pending" else 0)
 
@@ -534,6 +581,8 @@ def test_what_makes_no_sense(jobs, monkeypatch, verb):
         ([job.pk], "nobody to ask: add --yes"),
         ([job.pk, "--json"], "nobody to ask: add --yes"),
         (["--yes"], "Name jobs by their ids"),
+        (["--queue=q", "--limit=10001"], "at most 10,000 jobs"),
+        ([1, 2, "--limit=1"], "More ids are named"),
     ]:
         said = jobs(*verb.split(), *words)
         assert said.code == 2 and why in said.err
