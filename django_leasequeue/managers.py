@@ -25,6 +25,7 @@ from django_leasequeue.exceptions import WaitTimeout
 from django_leasequeue.jobs import causes, expiry, groups, lease, steps
 from django_leasequeue.jobs.cancel import CancelResult, requested
 from django_leasequeue.jobs.change import ChangeKeywords, ChangeResult
+from django_leasequeue.jobs.changes import log_changes
 from django_leasequeue.jobs.claim import Claim
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.dispatch import dispatched
@@ -275,6 +276,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         """
         rows, ids = self._chosen()
         done = jobs.cancel.cancel(rows, ids)
+        log_changes(rows.db, cancelled=done.cancelled, cancel_requested=done.requested)
         if done.cancelled:
             groups.start_on_commit(rows, ended=done.cancelled)
         return done
@@ -299,6 +301,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         rows, ids = self._chosen_after_expiry()
         followers: set[int] = set()
         done = jobs.retry.retry(rows, ids, followers)
+        log_changes(rows.db, retried=done.retried)
         if followers:
             groups.start_on_commit(rows, waiting=followers)
         return done
@@ -316,7 +319,10 @@ class JobQuerySet(VerbQuerySet["Job"]):
         All else that holds a job back still does: a pause of its queue, other jobs of its
         concurrency key, a group. Only on a queryset.
         """
-        return jobs.retry.run_now(*self._chosen_after_expiry())
+        rows, ids = self._chosen_after_expiry()
+        done = jobs.retry.run_now(rows, ids)
+        log_changes(rows.db, made_due=done.made_due)
+        return done
 
     @queryset_only
     async def arun_now(self) -> RunNowResult:
@@ -354,7 +360,10 @@ class JobQuerySet(VerbQuerySet["Job"]):
             kwargs=kwargs,
             max_attempts=max_attempts,
         )
-        return jobs.change.change(*self._chosen_after_expiry(), wanted)
+        rows, ids = self._chosen_after_expiry()
+        done = jobs.change.change(rows, ids, wanted)
+        log_changes(rows.db, changed=done.changed)
+        return done
 
     @queryset_only
     async def achange(self, **wanted: Unpack[ChangeKeywords]) -> ChangeResult:
@@ -379,6 +388,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         """
         rows, ids = self._chosen()
         done = lease.force_release(rows, ids, claims)
+        log_changes(rows.db, released=done.released, cancelled=done.cancelled)
         if done.cancelled:
             groups.start_on_commit(rows, ended=done.cancelled)
         return done

@@ -5,6 +5,8 @@ later expression sees what an earlier one has written.
 """
 
 import json
+import logging
+from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple, assert_never
 
@@ -52,6 +54,7 @@ LONGEST_STEP = 255
 # The columns of a job that is not solo any more, since it has recorded something or starts anew.
 NOT_SOLO = {"recoveries": 0, "lost_alone": 0, "suspect": 0}
 Entry = dict[str, Any]
+logger = logging.getLogger("django_leasequeue.jobs")
 
 
 # What the outcome of a run writes
@@ -459,6 +462,22 @@ def _with_line(line: Any) -> dict[str, Any]:
 
 def _line(entry: dict[str, Any]) -> str:
     return json.dumps(entry, separators=(",", ":")) + "\n"
+
+
+def log_changes(using: str, **ids_by_change: Collection[int]) -> None:
+    """Log a line for each job that was changed outside of a run, once that is committed."""
+    if not logger.isEnabledFor(logging.INFO):
+        return
+    by = job_spec.current_origin()
+
+    def write() -> None:
+        for change, ids in ids_by_change.items():
+            for pk in sorted(ids):
+                facts = {"job_id": pk, "change": change, "changed_by": by}
+                logger.info("Job %s: %s", pk, change.replace("_", " "), extra=facts)
+
+    if not db.on_commit(write, using=using):
+        write()
 
 
 def event_by_user(kind: str, at: datetime, **facts: Any) -> dict[str, Any]:

@@ -138,6 +138,7 @@ def _cancel(rows: QuerySet[Any], expired: QuerySet[Any]) -> Counter[str]:
         columns = changes.cancelled() | changes.event(changes.EXPIRED, found[0][-1])
         ids = [pk for pk, *_ in found]
         db.with_ids(rows, ids, status=Status.PENDING).update(**columns)
+        changes.log_changes(rows.db, expired=ids)
     return Counter(key for _, key, _ in found if key is not None)
 
 

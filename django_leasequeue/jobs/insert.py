@@ -16,7 +16,12 @@ from django.db.models import F, QuerySet
 from django_leasequeue import db
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import expiry
-from django_leasequeue.jobs.changes import SUPERSEDED, cancelled, event_by_user
+from django_leasequeue.jobs.changes import (
+    SUPERSEDED,
+    cancelled,
+    event_by_user,
+    log_changes,
+)
 from django_leasequeue.states import (
     AWAITS_GROUP,
     AWAITS_JOBS,
@@ -296,3 +301,4 @@ def _cancel(rows: QuerySet[Any], newest: dict[str, int]) -> None:
             }
             ids = [pk for pk, _ in locked]
             db.with_ids(rows, ids, status=Status.PENDING).update(**changes)
+            log_changes(rows.db, superseded=ids)

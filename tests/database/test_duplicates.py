@@ -298,6 +298,8 @@ DEFAULTS = {
     "run_started_at": None,
     "run_seconds": None,
     "trace_context": None,
+    "limits": None,
+    "unblocked_at": None,
 }
 
 

@@ -1,6 +1,8 @@
-"""The commands, tables and Python of docs/operations.md do what the text says."""
+"""The commands, tables and Python of operations.md and monitoring.md do what the texts say."""
 
+import json
 import logging
+import logging.config
 import shlex
 import sys
 from argparse import ArgumentParser
@@ -11,6 +13,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from django_leasequeue import history
+from django_leasequeue.conf import conf
 from django_leasequeue.jobs import why
 from django_leasequeue.jobs.causes import Kind
 from django_leasequeue.management import job_changes, job_reports
@@ -19,13 +22,16 @@ from django_leasequeue.management.commands.jobs import VERBS
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import log
-from tests import documents
+from tests import documents, tasks
 from tests.factories import JobFactory, make_worker
 from tests.processes import ROOT
 
 TEXT = (ROOT / "docs/operations.md").read_text()
-JOBS, CHECKS = documents.blocks("console", TEXT)
-REDACT, SENTRY, WHY, TIMELINE, URLS = documents.blocks("python", TEXT)
+[JOBS] = documents.blocks("console", TEXT)
+REDACT, WHY, TIMELINE = documents.blocks("python", TEXT)
+MONITORING = (ROOT / "docs/monitoring.md").read_text()
+[CHECKS] = documents.blocks("console", MONITORING)
+URLS, TRACING, SENTRY, JSON_LOG, TERMINAL_LOG = documents.blocks("python", MONITORING)
 
 
 def run(line):
@@ -134,7 +140,7 @@ def test_what_is_asked_without_options():
     parser = checkjobs.Command().create_parser("manage.py", "checkjobs")
     spans = [parser.get_default(name) for name in ("max_age", "max_late", "window")]
     assert spans == [300, 300, 3600]
-    assert TEXT.count("five minutes") == 2
+    assert MONITORING.count("five minutes") == 2
 
 
 def test_urls(client, settings, monkeypatch):
@@ -148,3 +154,48 @@ def test_urls(client, settings, monkeypatch):
         assert client.get(url).status_code == 403
     for url in ("/queue/health/", "/queue/metrics/"):
         assert client.get(url, headers=headers).status_code == 403
+
+
+def test_tracing(settings):
+    exec(TRACING, names := {})
+    settings.LEASEQUEUE = names["LEASEQUEUE"]
+    assert conf.tracer is not None
+
+
+def logged(snippet, capsys):
+    """Cancel a job, retry it and run it under the snippet's LOGGING; return it and the output."""
+    exec(snippet, names := {})
+    package = logging.getLogger("django_leasequeue")
+    level = package.level
+    # dictConfig() would close the handlers of pytest.
+    with (
+        mock.patch("logging.config._clearExistingHandlers"),
+        mock.patch.object(package, "handlers", []),
+    ):
+        logging.config.dictConfig(names["LOGGING"])
+        try:
+            job = tasks.fail.dispatch("two\nlines").job
+            job.cancel()
+            job.retry()
+            run(f"$ python manage.py runjobs --job {job.pk}")
+        finally:
+            package.setLevel(level)
+    return Job.objects.get(), "".join(capsys.readouterr())
+
+
+@pytest.mark.django_db(transaction=True)
+def test_json_log(capsys):
+    job, output = logged(JSON_LOG, capsys)
+    lines = map(json.loads, output.splitlines())
+    cancel, retry, start, end = (one for one in lines if one.get("job_id") == job.pk)
+    assert [cancel["change"], retry["change"]] == ["cancelled", "retried"]
+    assert (start["task"], start["attempt"]) == (job.task, 1)
+    assert (end["outcome"], end["exception_class"]) == ("failed", "builtins.ValueError")
+    assert end["seconds"] == pytest.approx(job.run_seconds, abs=1e-5)
+    assert "two\nlines" in end["exc_info"]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_terminal_log(capsys):
+    job, output = logged(TERMINAL_LOG, capsys)
+    assert f"Job {job.pk} (tests.tasks.fail) failed" in output

@@ -1,0 +1,137 @@
+"""The answer to a scrape, and the alert rules and the dashboard of the docs."""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+from django.db import OperationalError
+from django.test import RequestFactory
+from prometheus_client.parser import text_string_to_metric_families
+
+from django_leasequeue.db import DatabaseNow
+from django_leasequeue.models import Schedule
+from django_leasequeue.monitoring import runs
+from django_leasequeue.views import MetricsView
+from tests import documents
+from tests.factories import JobFactory, make_worker
+from tests.helpers import failing
+from tests.processes import ROOT
+from tests.scheduling import a_schedule
+
+PAGE = (ROOT / "docs/monitoring.md").read_text()
+ALERTS = (ROOT / "docs/monitoring/alerts.yml").read_text()
+DASHBOARD = (ROOT / "docs/monitoring/grafana.json").read_text()
+TOKEN = "t" * 16
+SCRAPER = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,*/*;q=0.1"
+
+
+def scrape(accept=SCRAPER, url="/", token=TOKEN):
+    headers = {"Accept": accept, "Authorization": f"Bearer {token}"}
+    return MetricsView.as_view(token=TOKEN)(RequestFactory().get(url, headers=headers))
+
+
+@pytest.fixture
+def text():
+    JobFactory(run_at=DatabaseNow(-600))
+    JobFactory(scheduled=True)
+    JobFactory(leased=True)
+    make_worker()
+    a_schedule()
+    Schedule.objects.update(next_tick=DatabaseNow(-600))
+    stats = runs.RunStats()
+    stats.add("succeeded", 3, 0.25)
+    stats.add("retried", 3, 2)
+    runs.store("default", {("empty", 'a"b'): stats})
+    return scrape().content.decode()
+
+
+def test_values(text):
+    found = {
+        (one.name.removeprefix("leasequeue_"), *one.labels.values()): one.value
+        for family in text_string_to_metric_families(text)
+        for one in family.samples
+    }
+    expected = {
+        ("ready_jobs", "default"): 1,
+        ("waiting_jobs", "default"): 2,
+        ("running_jobs", "default"): 1,
+        ("ready_jobs", "empty"): 0,
+        ("runs_total", "retried", "empty", 'a"b'): 1,
+        ("runs_total", "failed", "empty", 'a"b'): 0,
+        ("run_seconds_bucket", "0.25", "empty", 'a"b'): 1,
+        ("run_seconds_bucket", "2.5", "empty", 'a"b'): 2,
+        ("wait_seconds_sum", "empty", 'a"b'): 6,
+        ("live_workers",): 1,
+        ("late_schedules",): 1,
+    }
+    assert {key: found[key] for key in expected} == expected
+    assert found["oldest_ready_seconds", "default"] > 0
+
+
+def test_the_format_is_the_one_asked_for():
+    for accept in ("*/*", "application/json, text/plain, */*"):
+        assert scrape(accept)["Content-Type"] == "application/json"
+    for answer in (
+        scrape("text/plain; version=0.0.4"),
+        scrape("*/*", "/?format=prometheus"),
+    ):
+        assert answer.content.startswith(b"# HELP")
+
+
+def test_scrapes_that_fail(monkeypatch):
+    assert scrape(token="wrong").status_code == 403
+    with failing(OperationalError("away")):
+        assert scrape().status_code == 503
+    monkeypatch.setitem(sys.modules, "prometheus_client", None)
+    assert scrape().status_code == 406
+    assert b"django-leasequeue[prometheus]" in scrape().content
+
+
+def test_the_docs_name_the_metrics_that_exist(text):
+    listed = [row[0].strip("`") for row in documents.table("metric", PAGE)]
+    assert listed == re.findall(r"^# TYPE (\w+)", text, re.M)
+    names = re.compile(r"leasequeue_\w+")
+    assert {*names.findall(ALERTS + DASHBOARD)} <= {*names.findall(text)}
+
+
+@pytest.mark.skipif(not shutil.which("promtool"), reason="No promtool here")
+def test_promtool_takes_metrics_config_rules_and_queries(text, tmp_path):
+    panels = json.loads(DASHBOARD.replace("$__rate_interval", "5m"))["panels"]
+    rules = [
+        {"record": f"panel{one['id']}", "expr": one["targets"][0]["expr"]}
+        for one in panels
+    ]
+    files = {
+        "prometheus.yml": documents.blocks("yaml", PAGE)[0],
+        "alerts.yml": ALERTS,
+        "queue_token": TOKEN,
+        "panels.yml": json.dumps({"groups": [{"name": "panels", "rules": rules}]}),
+    }
+    for name, content in files.items():
+        (tmp_path / name).write_text(content)
+    for check in ("metrics", "config prometheus.yml", "rules panels.yml"):
+        command = ["promtool", "check", *check.split()]
+        subprocess.run(command, input=text, text=True, cwd=tmp_path, check=True)
+
+
+def test_grafana_knows_each_key_of_the_dashboard():
+    """Grafana generates these models from its schema. They drop the keys that it lacks."""
+    pytest.importorskip(
+        "grafana_foundation_sdk", reason="Comes with the `deployment` extra"
+    )
+    from grafana_foundation_sdk.cog.encoder import JSONEncoder
+    from grafana_foundation_sdk.cog.plugins import register_default_plugins
+    from grafana_foundation_sdk.models.dashboard import Dashboard
+
+    def leaves(value, *path):
+        if not isinstance(value, dict | list):
+            return {(*path, value)}
+        items = value.items() if isinstance(value, dict) else enumerate(value)
+        return {leaf for key, one in items for leaf in leaves(one, *path, key)}
+
+    register_default_plugins()
+    read = JSONEncoder().encode(Dashboard.from_json(json.loads(DASHBOARD)))
+    assert not leaves(json.loads(DASHBOARD)) - leaves(json.loads(read))
