@@ -119,9 +119,31 @@ ON_POSTGRES = _files(
     "sessions",
     "tracing",
 )
-# Parts of a worker that call the statements tested above. Their code is the same for MySQL and
-# MariaDB, so the usual run has them on MariaDB, whose time zone and locks show more.
-NOT_ON_MYSQL = _files("database", "scheduler", "keeper", "runner", "settler")
+# MySQL and MariaDB get the same SQL, so the usual run has most of it on MariaDB, whose time zone and
+# locks show more. MySQL has the files that meet its own ids, types, errors, snapshots and plans.
+ON_MYSQL = _files(
+    "database",
+    "claim",
+    "connections",
+    "dedup_isolation",
+    "dedup_transactions",
+    "dispatch_ids",
+    "dispatch_many",
+    "errors",
+    "errors_outages",
+    "fields",
+    "idle_watch",
+    "inserts",
+    "lanes",
+    "locks",
+    "models",
+    "monitoring",
+    "query_plans",
+    "schedule_plans",
+    "settle",
+)
+# Races at random, which take long. The other races try the same interleavings by handshakes.
+STORMS = _files("concurrency", "dedup_rollbacks", "dedup_storm")
 # Tests of processes, signals and options, whose statements other tests send to every server.
 # The whole matrix has them on SQLite and PostgreSQL.
 ABOUT_PROCESSES = [
@@ -184,7 +206,7 @@ FOR_SPEED = {
 FOR_DEPTH = {"LEASEQUEUE_TEST_JOBS": "10000", "LEASEQUEUE_TEST_ROUNDS": "3"}
 
 
-def usual(database):
+def usual(database, *, is_matrix=False):
     """Return the parts of the usual run on a database: name -> pytest's arguments."""
     if database == "sqlite":
         return {
@@ -200,6 +222,8 @@ def usual(database):
             "units": ["tests/unit"],
         }
     races = _without([RACES], *RACES_OF_WORKERS)
+    if database != "mariadb-11.8" and not is_matrix:
+        races = _without(races, *STORMS)
     if database == "mariadb-10.11":
         return {"races": races}
     if kind_of(database) == "postgres":
@@ -207,10 +231,8 @@ def usual(database):
     parts = {"races": races, "statements": [*STATEMENTS, *PER_DATABASE]}
     if kind_of(database) == "postgres":
         parts["statements"] += ON_POSTGRES
-    if kind_of(database) == "mysql":
-        parts["statements"] = [
-            path for path in parts["statements"] if path not in NOT_ON_MYSQL
-        ]
+    if kind_of(database) == "mysql" and not is_matrix:
+        parts["statements"] = ON_MYSQL
     if kind_of(database) != "mariadb":
         parts["kills"] = LOST_SERVERS
     return parts
@@ -225,7 +247,7 @@ def whole(database, *, is_newest, is_oldest):
     servers. Those between have on SQLite what differs between Djangos.
     """
     if database in OLDER_SERVERS:
-        return usual(database) if is_newest else {}
+        return usual(database, is_matrix=True) if is_newest else {}
     if database != "sqlite":
         if not is_newest:
             return {"statements": STATEMENTS} if is_oldest else {}
