@@ -43,6 +43,7 @@ from django_leasequeue.monitoring import (
     WorkerFigures,
     overview,
 )
+from django_leasequeue.monitoring.runs import OTHER, RunStats, task_times
 from django_leasequeue.states import LIMITED, Status
 
 logger = logging.getLogger("django_leasequeue.admin")
@@ -92,7 +93,8 @@ class DashboardAdmin(ReadOnlyAdmin):
         try:
             using = router.db_for_write(Job)
             found, now = overview(using, WINDOW), db.database_now(using)
-            context |= rows_of(found, now, Links(self.admin_site, request))
+            links = Links(self.admin_site, request)
+            context |= rows_of(found, now, links) | _tasks(*task_times(using), links)
             context["may_pause"] = may(request, "leasequeue.pause_queue")
         except Error:
             logger.exception("The dashboard can't be read.")
@@ -142,6 +144,7 @@ class DashboardEntry(ReadOnlyAdmin):
 MOST_WORKERS = 50
 MOST_SCHEDULES = 30
 MOST_FAILING = 20
+MOST_TASKS = 30
 # Jobs that are shown of one worker.
 MOST_JOBS = 5
 HOUR = Kind(
@@ -364,6 +367,32 @@ def _failing(
             "ago": _("%(span)s ago") % {"span": span(last.ago)},
             "error": last.exception_class,
         },
+    }
+
+
+def _tasks(
+    hour: dict[str, RunStats], day: dict[str, RunStats], links: Links
+) -> dict[str, Any]:
+    """Return the times of tasks, first of those that kept the workers busy longest."""
+    names = sorted(day, key=lambda name: (-day[name].run.sum, name))
+    tasks = [
+        {
+            "key": name,
+            "name": display.short(name),
+            "url": "" if name == OTHER else links.list(Job, task=name),
+            "hour": _times(hour.get(name, RunStats())),
+            "day": _times(day[name]),
+        }
+        for name in names[:MOST_TASKS]
+    ]
+    return {"tasks": tasks, "more_tasks": len(names) - len(tasks)}
+
+
+def _times(stats: RunStats) -> dict[str, str]:
+    """Return median and 95th percentile of the wait and of the run."""
+    return {
+        name: " / ".join(display.estimate(times.quantile(part)) for part in (0.5, 0.95))
+        for name, times in (("wait", stats.wait), ("run", stats.run))
     }
 
 

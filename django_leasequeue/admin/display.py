@@ -171,6 +171,18 @@ def age(since: datetime, now: datetime) -> str:
     )
 
 
+def estimate(seconds: float | None) -> str:
+    """Return an estimated duration; one below two minutes to two digits: "38 ms", "1.5 s"."""
+    if seconds is None:
+        return EMPTY
+    if seconds >= 120:
+        return span(seconds)
+    seconds = float(f"{seconds:.2g}")
+    if seconds < 1:
+        return _("%(number)s ms") % {"number": round(seconds * 1000)}
+    return _("%(number)s s") % {"number": number_format(f"{seconds:g}")}
+
+
 def pretty(value: Any) -> str:
     """Return a JSON value over several lines, what is no JSON as it stands in the row."""
     if isinstance(value, BrokenJSON):

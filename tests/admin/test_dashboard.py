@@ -17,8 +17,8 @@ from django.utils.html import strip_tags
 from django_leasequeue import monitoring
 from django_leasequeue.admin import JobAdmin, dashboard
 from django_leasequeue.db import DatabaseNow, database_now
-from django_leasequeue.models import Job, Queue, Schedule, Tally
-from django_leasequeue.monitoring import current
+from django_leasequeue.models import Job, Queue, RunCount, Schedule, Tally
+from django_leasequeue.monitoring import current, runs
 from django_leasequeue.monitoring.trends import whole_minute
 from django_leasequeue.states import AWAITS_TURN, LIMITED
 from django_leasequeue.views import MetricsView
@@ -219,6 +219,20 @@ def test_failures(admin_client):
     ]
     assert "as asked" not in html
     assert tiles(html)["Failed in the last hour"] == "4"
+
+
+def test_wait_and_run_times(admin_client):
+    """The task that ran longest comes first. It has not run in the last hour."""
+    slow, quick = runs.RunStats(), runs.RunStats()
+    slow.add("succeeded", 2, 200)
+    quick.add("succeeded", 20, 0.04)
+    runs.store("default", {("default", "slow"): slow})
+    RunCount.objects.update(start=DatabaseNow(-9000))
+    runs.store("default", {("default", "quick"): quick})
+    assert rows(page(admin_client, DASHBOARD), "times") == [
+        "slow - / - - / - 1.8 s / 2.4 s 3 minutes / 5 minutes",
+        "quick 20 s / 29 s 62 ms / 96 ms 20 s / 29 s 62 ms / 96 ms",
+    ]
 
 
 def test_schedules(admin_client):
@@ -433,7 +447,7 @@ def test_statements(admin_client):
         for sql in seen:
             assert sql.split()[0] in ("SELECT", "WITH", "PRAGMA"), sql
             assert "FOR UPDATE" not in sql
-    assert counts == {25}
+    assert counts == {26}
 
 
 def test_a_database_that_can_not_be_asked(admin_client, caplog, monkeypatch):

@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from django_leasequeue import cron, every
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Queue, Schedule, Step, Tally, Worker
+from django_leasequeue.monitoring import runs
 from django_leasequeue.states import Status
 
 MAIL, STOCK, REPORT, COUNT, MONTH = (
@@ -95,6 +96,12 @@ def _tally(rng):
         for ago in range(2, 1440)
     ]
     Tally.objects.bulk_create(tallies)
+    counts = {}
+    for task, usual in ((REPORT, 12), (COUNT, 0.08)):
+        stats = counts["default", task] = runs.RunStats()
+        for n in range(1, 20):
+            stats.add("succeeded", n / 10, usual * n / 10)
+    runs.store("default", counts)
 
 
 def _schedule(task, rule, **values):

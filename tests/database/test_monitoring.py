@@ -11,10 +11,12 @@ from django_leasequeue.models.job import GroupWait
 from django_leasequeue.monitoring import Limits, current, failures, figures, health
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import AWAITS_TURN, LIMITED
+from django_leasequeue.worker.child.background import GroupChecker
 from tests.admin.pages import limit_figures
 from tests.factories import JobFactory, make_worker
 from tests.job_rows import claim, statements
 from tests.scheduling import STEP, a_schedule
+from tests.tasks import add
 
 
 def of(name):
@@ -120,6 +122,18 @@ def test_a_job_that_gets_its_slot_has_not_waited_for_a_worker():
     [first] = claim(limit=3)
     assert (of("default").blocked, problems()) == (2, [])
     Job.objects.settle([(first, Succeeded(None))])
+    assert (of("default").ready, problems()) == (1, [])
+
+
+@pytest.mark.parametrize("option", ["after", "after_group"])
+def test_a_follower_has_not_waited_for_a_worker(option):
+    make_worker()
+    first = Job.objects.dispatch(add, args=[1, 2], group="g").job
+    follows = {option: first if option == "after" else "g"}
+    Job.objects.dispatch(add, args=[1, 2], **follows)
+    Job.objects.update(run_at=DatabaseNow(-9000))
+    Job.objects.settle([(job, Succeeded(None)) for job in claim()])
+    GroupChecker("default").look()
     assert (of("default").ready, problems()) == (1, [])
 
 
