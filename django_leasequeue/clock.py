@@ -79,7 +79,7 @@ Timeout: TypeAlias = Duration | Inherit | None
 Expires: TypeAlias = Duration | datetime | Inherit | None
 
 
-def check_limit(option: str, value: Duration | None) -> float | None:
+def check_time_limit(option: str, value: Duration | None) -> float | None:
     """Return a limit of time in seconds, or None; raise unless it is a positive duration."""
     if value is None:
         return None

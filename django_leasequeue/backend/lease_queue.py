@@ -114,7 +114,7 @@ class LeaseQueueBackend(BaseTaskBackend):
             name: getattr(task, name, None)
             for name in ("group", "after_group", "after", "even_if_failed", "meta")
         }
-        wanted |= getattr(task, "job_limits", None) or {}
+        wanted |= getattr(task, "time_limits", None) or {}
         attempts = getattr(task, "max_attempts", None)
         if attempts is None:
             attempts = self.defaults.get("max_attempts")

@@ -13,7 +13,7 @@ from django.db import connections, router
 from django.tasks import Task
 from django.tasks.exceptions import InvalidTask
 
-from django_leasequeue.clock import INHERIT, check_limit
+from django_leasequeue.clock import INHERIT, check_time_limit
 from django_leasequeue.dedup import check_queue
 from django_leasequeue.imports import Place
 from django_leasequeue.tasks import registry
@@ -33,7 +33,7 @@ OF_JOBS = (
     "rate",
 )
 # Options of the task that using() may override for a single job. None switches them off.
-LIMITS = ("timeout", "expires")
+TIME_LIMITS = ("timeout", "expires")
 
 
 def _option(default: Any = None) -> Any:
@@ -78,16 +78,18 @@ class LeaseTask(Task):  # type: ignore[type-arg]
     on_failure: Any = _option()
     on_retry: Any = _option()
     redact: Any = _option()
-    # What using() was given of LIMITS, by name.
-    job_limits: dict[str, Any] | None = _option()
+    # What using() was given of TIME_LIMITS, by name.
+    time_limits: dict[str, Any] | None = _option()
 
     def using(self, **options: Any) -> Self:
-        """See django.tasks.Task.using(), OF_JOBS and LIMITS. Only for LIMITS is None a change."""
+        """See django.tasks.Task.using(), OF_JOBS and TIME_LIMITS. None changes only the latter."""
         of_job = {name: options.pop(name, None) for name in OF_JOBS}
         changes = {name: value for name, value in of_job.items() if value is not None}
-        if limits := {name: options.pop(name) for name in LIMITS if name in options}:
-            _check_limits(**limits)
-            changes["job_limits"] = (self.job_limits or {}) | limits
+        if given := {
+            name: options.pop(name) for name in TIME_LIMITS if name in options
+        }:
+            _check_time_limits(**given)
+            changes["time_limits"] = (self.time_limits or {}) | given
         changed: Any = super().using(**options)
         return replace(changed, **changes) if changes else changed
 
@@ -110,7 +112,7 @@ class LeaseTask(Task):  # type: ignore[type-arg]
                 raise TypeError(
                     f"{name} of using() is for enqueue(). Pass {instead}= to dispatch()."
                 )
-        for name in self.job_limits or ():
+        for name in self.time_limits or ():
             raise TypeError(
                 f"{name} of using() is for enqueue(). Pass {name}= to dispatch()."
             )
@@ -123,9 +125,9 @@ class LeaseTask(Task):  # type: ignore[type-arg]
         return options_of(self, defaults, known.adapter, known.place)
 
 
-def _check_limits(timeout: Any = None, expires: Any = None) -> None:
+def _check_time_limits(timeout: Any = None, expires: Any = None) -> None:
     try:
-        check_limit("timeout", timeout)
+        check_time_limit("timeout", timeout)
         if expires is not None:
             when_expired(expires)
     except (TypeError, ValueError) as error:
@@ -137,7 +139,7 @@ def _check_limits(timeout: Any = None, expires: Any = None) -> None:
 OF_RUNS = tuple(
     option.name
     for option in fields(LeaseTask)[len(fields(Task)) :]
-    if option.name not in (*OF_JOBS, "job_limits")
+    if option.name not in (*OF_JOBS, "time_limits")
 )
 # Options that OPTIONS of a backend may set for all of its tasks.
 FOR_ALL = frozenset({"max_attempts", *OF_RUNS} - {"aliases", "schedule"})
@@ -157,7 +159,7 @@ def options_of(
     """
     options: dict[str, Any] = {}
     for name in ("max_attempts", "dedup", "concurrency", "rate", *OF_RUNS):
-        left_out = INHERIT if name in LIMITS else None
+        left_out = INHERIT if name in TIME_LIMITS else None
         value = getattr(task, name, left_out)
         if value is left_out:
             value = defaults.get(name, left_out)

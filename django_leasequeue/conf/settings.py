@@ -47,7 +47,7 @@ class Duration:
 
 
 @dataclass(frozen=True, slots=True)
-class Limit:
+class TimeLimit:
     """A duration of more than 0; None for no limit."""
 
     default: None = None
@@ -226,7 +226,7 @@ class Retention:
 
 Setting = (
     Duration
-    | Limit
+    | TimeLimit
     | Whole
     | WholeOrNone
     | QueueRates
@@ -256,7 +256,7 @@ SETTINGS: dict[str, Setting] = {
     # whether it can be run again.
     "MAX_ATTEMPTS": Whole(1, minimum=1),
     # How long a run may take. Only the project knows what is too long for its tasks.
-    "TIMEOUT": Limit(),
+    "TIMEOUT": TimeLimit(),
     # The longest delay is the lease: after a failure a job waits no longer than after a crash.
     "BACKOFF": Backoff(Exponential(base=1, factor=2, max=300, jitter=0.25)),
     # People look at successes on the same day if at all. Failures stay for a month, so that they

@@ -20,7 +20,7 @@ from django_leasequeue.clock import (
     Duration,
     Expires,
     Timeout,
-    check_limit,
+    check_time_limit,
     seconds,
 )
 from django_leasequeue.concurrency import (
@@ -223,7 +223,7 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
     size = len(texts["args"]) + len(texts["kwargs"]) + len(meta_text)
     timeout = None
     if spec.timeout is not INHERIT:
-        timeout = check_limit("timeout", spec.timeout) or 0.0
+        timeout = check_time_limit("timeout", spec.timeout) or 0.0
     expires = task.expires if spec.expires is INHERIT else spec.expires
     return PreparedJob(
         values,
@@ -430,7 +430,7 @@ def when_expired(
                 "expires must be after run_at, or the job could never start."
             )
         return at
-    within = timedelta(seconds=check_limit("expires", expires) or 0)
+    within = timedelta(seconds=check_time_limit("expires", expires) or 0)
     if isinstance(due, timedelta) and within <= due:
         raise ValueError(
             f"The job could never start: it expires {within.total_seconds():g} s after its "

@@ -15,7 +15,7 @@ from asgiref.sync import iscoroutinefunction
 
 from django_leasequeue import imports
 from django_leasequeue.backoff import problem_with
-from django_leasequeue.clock import INHERIT, Expires, Timeout, check_limit
+from django_leasequeue.clock import INHERIT, Expires, Timeout, check_time_limit
 from django_leasequeue.concurrency import (
     Concurrencies,
     Concurrency,
@@ -162,13 +162,13 @@ class TaskOptions:
         if cast(Timeout, self.timeout) is INHERIT:
             self._set("inherits_timeout", True)
             self._set("timeout", None)
-        self._set("timeout", check_limit("timeout", self.timeout))
+        self._set("timeout", check_time_limit("timeout", self.timeout))
         if isinstance(cast(Expires, self.expires), datetime):
             raise TypeError(
                 f"expires of {self.name!r} counts from each dispatch, so it must be seconds or "
                 "a timedelta. Give a datetime to a single dispatch: using(expires=...)."
             )
-        self._set("expires", check_limit("expires", self.expires))
+        self._set("expires", check_time_limit("expires", self.expires))
         if self.on_timeout not in ON_TIMEOUT:
             raise ValueError(
                 f"on_timeout must be 'retry' or 'fail', not {self.on_timeout!r}."

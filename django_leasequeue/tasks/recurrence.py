@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from django.conf import settings
 
-from django_leasequeue.clock import INHERIT, Duration, Inherit, check_limit
+from django_leasequeue.clock import INHERIT, Duration, Inherit, check_time_limit
 from django_leasequeue.concurrency import Concurrency, as_concurrency
 from django_leasequeue.dedup import LARGEST, Dedup, as_dedup, check_text, check_whole
 from django_leasequeue.tasks import serialization
@@ -121,7 +121,7 @@ class Recurrence:
         """Return `timeout` and `expires` in seconds, checked, as far as they are given."""
         limits = {"timeout": self.timeout, "expires": self.expires}
         return {
-            name: check_limit(name, value)
+            name: check_time_limit(name, value)
             for name, value in limits.items()
             if value is not INHERIT
         }
