@@ -41,11 +41,11 @@ from django_leasequeue.tasks.after import prepare_followers
 from django_leasequeue.tasks.job_spec import (
     After,
     Batch,
-    DispatchKeywords,
     JobSpec,
     TaskLike,
     prepare_job,
 )
+from django_leasequeue.tasks.keywords import DispatchKeywords
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

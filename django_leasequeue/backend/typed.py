@@ -18,7 +18,8 @@ if TYPE_CHECKING:
     from django_leasequeue.clock import Expires, Timeout
     from django_leasequeue.concurrency import Concurrencies, Rates
     from django_leasequeue.dedup import Dedup
-    from django_leasequeue.tasks.job_spec import After, DjangoKeywords
+    from django_leasequeue.tasks.job_spec import After
+    from django_leasequeue.tasks.keywords import DjangoKeywords
     from django_leasequeue.tasks.options import TaskOptions
 
     P = ParamSpec("P")

@@ -22,12 +22,8 @@ from django.apps import apps
 
 from django_leasequeue.imports import here
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.job_spec import (
-    OPTIONS,
-    JobSpec,
-    TaskKeywords,
-    UsingKeywords,
-)
+from django_leasequeue.tasks.job_spec import OPTIONS, JobSpec
+from django_leasequeue.tasks.keywords import TaskKeywords, UsingKeywords
 from django_leasequeue.tasks.options import TaskOptions
 
 if TYPE_CHECKING:

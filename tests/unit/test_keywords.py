@@ -4,22 +4,22 @@ import inspect
 
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.pytest_fixtures import CaptureJobs, RunJobs
-from django_leasequeue.tasks import decorator, job_spec
+from django_leasequeue.tasks import decorator, keywords
 from django_leasequeue.tasks.job_spec import JobSpec
 from django_leasequeue.testing import capture_jobs, run_jobs
 
 
 def test_the_decorator_has_the_options_of_its_keywords():
-    known = job_spec.TaskKeywords.__annotations__.keys()
+    known = keywords.TaskKeywords.__annotations__.keys()
     assert {*known, "takes_context"} == {*decorator._TASK_OPTIONS, "name"}
 
 
 def test_a_dispatch_has_the_options_of_its_keywords():
-    known = job_spec.DispatchKeywords.__annotations__.keys()
+    known = keywords.DispatchKeywords.__annotations__.keys()
     assert known == set(JobSpec._fields) - {"task", "args", "kwargs"}
     parameters = inspect.signature(JobQuerySet.dispatch).parameters
     assert known == parameters.keys() - {"self", "task", "args", "kwargs"}
-    assert job_spec.UsingKeywords.__annotations__.keys() == {*known, "database"}
+    assert keywords.UsingKeywords.__annotations__.keys() == {*known, "database"}
 
 
 def test_fixtures_take_what_their_functions_take():
