@@ -82,11 +82,11 @@ Rates: TypeAlias = Rate | Sequence[Rate]
 _Option = TypeVar("_Option", Concurrency, Rate)
 
 
-def as_concurrency(wanted: str | Concurrency | None) -> Concurrency | None:
-    """Return a key, given as text or as Concurrency, as Concurrency."""
-    if wanted is None or isinstance(wanted, Concurrency):
-        return wanted
-    return Concurrency(wanted)
+def from_json(kind: type[_Option], value: Any) -> Any:
+    """Return the value of `concurrency` or `rate` with each dict in it made a `kind`."""
+    if isinstance(value, list):
+        return [from_json(kind, one) for one in value]
+    return kind(**value) if isinstance(value, dict) else value
 
 
 def as_concurrencies(wanted: Concurrencies | None) -> tuple[Concurrency, ...]:

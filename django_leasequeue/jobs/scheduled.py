@@ -13,7 +13,7 @@ from django.db import Error, IntegrityError, router, transaction
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import clock, db, signals
-from django_leasequeue.concurrency import Concurrency
+from django_leasequeue.concurrency import Concurrency, Rate, from_json
 from django_leasequeue.dedup import Dedup, DispatchOutcome, as_dedup
 from django_leasequeue.exceptions import DedupConflict
 from django_leasequeue.fields import NOW
@@ -47,6 +47,7 @@ _OPTIONS = (
     "meta",
     "dedup",
     "concurrency",
+    "rate",
 )
 
 
@@ -359,9 +360,8 @@ def prepared_job(
     options = _options(schedule.options)
     dedup = options.pop("dedup", None)
     dedup = Dedup(**dedup) if isinstance(dedup, dict) else as_dedup(dedup)
-    limited = options.get("concurrency")
-    if isinstance(limited, dict):
-        options["concurrency"] = Concurrency(**limited)
+    options["concurrency"] = from_json(Concurrency, options.get("concurrency"))
+    options["rate"] = from_json(Rate, options.get("rate"))
     task = registry.get(schedule.task)
     task.bind(args, kwargs)
     if dedup is None:

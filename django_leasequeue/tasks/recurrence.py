@@ -11,7 +11,15 @@ from typing import Any, NamedTuple
 from django.conf import settings
 
 from django_leasequeue.clock import INHERIT, Duration, Inherit, check_time_limit
-from django_leasequeue.concurrency import Concurrency, as_concurrency
+from django_leasequeue.concurrency import (
+    Concurrencies,
+    Concurrency,
+    Rate,
+    Rates,
+    as_concurrencies,
+    as_rates,
+    from_json,
+)
 from django_leasequeue.dedup import LARGEST, Dedup, as_dedup, check_text, check_whole
 from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.cron import CRON, EVERY, Ticks, make_ticks
@@ -49,7 +57,8 @@ class Recurrence:
     group: str | None = None
     meta: dict[str, Any] | None = field(default=None, hash=False)
     dedup: str | Dedup | None = None
-    concurrency: str | Concurrency | None = None
+    concurrency: Concurrencies | None = None
+    rate: Rates | None = None
     missed: str = LATEST
     cap: int = CAP
     overlap: str = SKIP
@@ -87,7 +96,11 @@ class Recurrence:
             serialization.dump(value, what=what, max_bytes=LARGEST)
         self._time_limits()
         _dedup_as_json(self.dedup)
-        object.__setattr__(self, "concurrency", as_concurrency(self.concurrency))
+        if self.concurrency is not None:
+            keys = as_concurrencies(from_json(Concurrency, self.concurrency))
+            object.__setattr__(self, "concurrency", keys)
+        if self.rate is not None:
+            object.__setattr__(self, "rate", as_rates(from_json(Rate, self.rate)))
         make_ticks(self.kind, self.text, self.zone, _EPOCH, self.starts, self.ends)
 
     @property
@@ -104,7 +117,6 @@ class Recurrence:
     @property
     def options(self) -> dict[str, Any]:
         """The options of its dispatches, as JSON."""
-        concurrency = as_concurrency(self.concurrency)
         options = {
             "queue": self.queue,
             "priority": self.priority,
@@ -112,7 +124,8 @@ class Recurrence:
             "group": self.group,
             "meta": self.meta,
             "dedup": _dedup_as_json(self.dedup),
-            "concurrency": concurrency and asdict(concurrency),
+            "concurrency": _limits_as_json(self.concurrency),
+            "rate": _limits_as_json(self.rate),
         }
         chosen = {key: value for key, value in options.items() if value is not None}
         return chosen | self._time_limits()
@@ -155,7 +168,7 @@ def cron(text: str, tz: str | None = None, **options: Any) -> Recurrence:
 
     `name`: of the schedule, the task's own unless given. `args`, `kwargs`: JSON, the same for
     each tick; see signals.before_schedule for others. `queue`, `priority`, `max_attempts`,
-    `group`, `meta`, `dedup`, `concurrency`: see `Job.objects.dispatch`.
+    `group`, `meta`, `dedup`, `concurrency`, `rate`: see `Job.objects.dispatch`.
     `timeout`, `expires`: as for a task; `expires` counts from the tick.
     `missed`: of ticks that passed while no worker ran, "latest" runs the last (default), "all"
     the last `cap` (100) of them, "none" none that is over a minute late. `overlap`:
@@ -204,6 +217,14 @@ def _dedup_as_json(dedup: str | Dedup | None) -> Any:
         return None
     found = asdict(rules) | {"ttl": rules.window and rules.window.total_seconds()}
     return {key: value for key, value in found.items() if value}
+
+
+def _limits_as_json(limits: Any) -> Any:
+    if limits is None:
+        return None
+    found = [asdict(one) for one in limits]
+    # Workers of 0.1.0 read a single concurrency key, but no list.
+    return found[0] if len(found) == 1 else found
 
 
 def _choice(what: str, value: Any, known: tuple[str, ...]) -> None:

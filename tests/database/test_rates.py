@@ -7,10 +7,10 @@ from datetime import timedelta
 import pytest
 from django.core.management import call_command
 
-from django_leasequeue import Concurrency, Dedup, Rate, run_job
+from django_leasequeue import Concurrency, Dedup, Rate, every, run_job
 from django_leasequeue.exceptions import JobNotRunnable
 from django_leasequeue.jobs.queues import QueueSelection
-from django_leasequeue.models import Job, Queue, WaitingJob, WaitingLine
+from django_leasequeue.models import Job, Queue, Schedule, WaitingJob, WaitingLine
 from django_leasequeue.monitoring import current
 from django_leasequeue.monitoring.health import Limits, health
 from django_leasequeue.outcomes import Released, RetryLater, Snoozed, Succeeded
@@ -369,3 +369,32 @@ def test_run_job_counts_and_keeps_the_limit():
     assert run_job(second) == "succeeded"
     with pytest.raises(JobNotRunnable, match="'k' at most 1 may start in 3600 s"):
         run_job(first)
+
+
+@pytest.mark.parametrize(
+    ("given", "keys"),
+    [
+        ({}, ["task"]),
+        ({"rate": []}, []),
+        ({"rate": Rate("a", 1, per=timedelta(hours=1))}, ["a"]),
+        ({"rate": {"key": "a", "limit": 1, "per": 60}}, ["a"]),
+        (
+            {"rate": [Rate(key, 1, per=1) for key in "ab"], "concurrency": ["c", "d"]},
+            ["a", "b", "c", "d"],
+        ),
+    ],
+)
+def test_a_schedule_gives_its_jobs_limits(given, keys):
+    def report():
+        pass
+
+    with temporary_task(report, rate=Rate("task", 1, per=1)) as made:
+        Schedule.objects.put("report", made, every(hours=1), **given)
+        run_jobs(schedules=True, through=1.5 * HOUR)
+        [job] = Job.objects.of_task(made)
+    assert sorted(one["key"] for one in job.limits or ()) == keys
+
+
+def test_a_schedule_checks_its_rate_at_once():
+    with pytest.raises(TypeError, match="rate must be a Rate"):
+        every(hours=1, rate="10/m")
