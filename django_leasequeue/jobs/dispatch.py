@@ -24,7 +24,7 @@ from django_leasequeue import clock, db, dedup
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import DedupConflict, DispatchConflict
-from django_leasequeue.jobs import dependencies, duplicates
+from django_leasequeue.jobs import dependencies, duplicates, expiry
 from django_leasequeue.jobs.insert import (
     cancel_older,
     insert,
@@ -169,6 +169,8 @@ def _store_many(
     for one in wanted:
         if one.sqlite_problem and not db.has_row_locks(rows):
             raise ValueError(one.sqlite_problem)
+    if expiring := [one for one in wanted if one.expires is not None]:
+        expiry.refuse_if_due_too_late(rows.db, expiring)
     keyed = [one for one in wanted if one.key is not None]
     if keyed:
         return retry_until_decided(partial(_pass_many, rows, wanted), rows, keyed)

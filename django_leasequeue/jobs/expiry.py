@@ -23,6 +23,7 @@ from django_leasequeue.fields import NOW, UTCDateTimeField
 from django_leasequeue.jobs import changes
 from django_leasequeue.jobs.actions import RERUN_FOR, batches
 from django_leasequeue.states import Status
+from django_leasequeue.tasks.job_spec import PreparedJob
 
 # Jobs in one transaction.
 ROWS = 500
@@ -37,6 +38,30 @@ _EXPIRED = {
     "started_at__isnull": True,
     "expires_at__lte": db.DatabaseNow(),
 }
+
+
+def refuse_if_due_too_late(using: str, wanted: list[PreparedJob]) -> None:
+    """Raise ValueError if a job would expire before its `run_at` or the end of its delay.
+
+    For an instant beside a duration, which only the database's clock can compare.
+    """
+    now = None
+    for one in wanted:
+        if isinstance(one.expires, timedelta) and one.run_at is not None:
+            now = now or db.database_now(using)
+            if one.expires <= one.run_at - now:
+                raise ValueError(
+                    f"The job could never start: it expires {one.expires.total_seconds():g} s "
+                    f"after its dispatch, and is not due until {one.run_at}. Pass a later "
+                    "datetime as expires, or None."
+                )
+        elif isinstance(one.expires, datetime) and one.delay:
+            now = now or db.database_now(using)
+            if one.expires - now <= one.delay:
+                raise ValueError(
+                    f"The job could never start: it expires at {one.expires}, and its delay is "
+                    f"{one.delay.total_seconds():g} s. Pass a later expires, or None."
+                )
 
 
 def checks_of(rows: QuerySet[Any]) -> QuerySet[Any]:

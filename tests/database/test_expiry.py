@@ -68,12 +68,20 @@ def test_a_dispatch_overrides_its_task():
         ({"expires": "60"}, "expires must be seconds"),
         ({"expires": FAR.replace(tzinfo=None)}, "no time zone"),
         ({"delay": HOUR}, "could never start"),
+        ({"run_at": FAR}, "not due until 2100"),
+        ({"expires": FAR.replace(year=2000), "delay": 1}, "its delay is 1 s"),
         ({"expires": FAR, "run_at": FAR}, "could never start"),
     ],
 )
 def test_wrong_values(given, message):
     with pytest.raises((TypeError, ValueError), match=message):
         dispatch(**given)
+
+
+def test_run_at_is_compared_by_the_clock_of_the_database(clock):
+    clock.move(5 * HOUR)
+    now = dispatch(expires=FAR, delay=HOUR).created_at
+    assert dispatch(run_at=now + timedelta(minutes=59)).status == "pending"
 
 
 def test_tasks_and_schedules_take_no_datetime():
@@ -100,7 +108,12 @@ def test_no_claim_takes_it(clock, key):
 def test_it_is_cancelled_wherever_it_waits():
     dispatch(concurrency="k", group="g")
     Queue.objects.pause("paused")
-    ways = {"concurrency": "k", "after_group": "g", "queue": "paused", "run_at": FAR}
+    ways = {
+        "concurrency": "k",
+        "after_group": "g",
+        "queue": "paused",
+        "delay": HOUR / 2,
+    }
     jobs = [dispatch(**{name: value}) for name, value in ways.items()]
     assert len(claim()) == 1
     expire(*jobs)
@@ -126,7 +139,8 @@ def test_an_idle_claim_sends_two_statements():
 
 def test_checks_do_not_pile_up():
     dispatch(expires=FAR)
-    waits = dispatch(expires=72 * HOUR, run_at=FAR, group="g")
+    Queue.objects.pause("paused")
+    waits = dispatch(expires=72 * HOUR, queue="paused", group="g")
     after = dispatch(expires=None, after_group="g")
     assert run_jobs(through=73 * HOUR)[-1].job == after
     assert_expired(waits)
@@ -143,7 +157,7 @@ def test_a_worker_does_not_spin_on_expired_jobs(monkeypatch):
     claimer._expired_every = HOUR
     try:
         claimer.claim(1)
-        expire(dispatch(), *(dispatch(run_at=FAR) for _ in range(4)))
+        expire(dispatch(), *(dispatch(delay=HOUR / 2) for _ in range(4)))
         assert [claimer.claim(1).due_in for _ in range(7)][-1] is None
     finally:
         lift_time_limit("default")
@@ -234,7 +248,8 @@ def test_a_job_that_was_cancelled_in_time_keeps_its_id(clock):
 
 @pytest.mark.parametrize("first", [None, HOUR, 5 * HOUR])
 def test_new_arguments_bring_their_expiry(clock, first):
-    job = dispatch(dedup="k", expires=first, run_at=FAR)
+    job = dispatch(dedup="k", expires=first)
+    Queue.objects.pause("default")
     dispatch(dedup=Dedup("k", replace=True), expires=3 * HOUR)
     run_jobs(through=2 * HOUR)
     assert row(job)["status"] == "pending"
