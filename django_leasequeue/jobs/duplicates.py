@@ -5,14 +5,17 @@ dispatch never waits for a lock, since such a dispatch has nothing else to do.
 """
 
 from collections import Counter, defaultdict
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, NamedTuple
 
-from django.db.models import F, Q, QuerySet
+from django.db.models import F, Q, QuerySet, Value
+from django.db.models.functions import Greatest
 
 from django_leasequeue import db
 from django_leasequeue.dedup import DispatchOutcome, expired, released
 from django_leasequeue.exceptions import DedupConflict, UnknownTask
+from django_leasequeue.fields import UTCDateTimeField
 from django_leasequeue.jobs import changes, expiry
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
@@ -24,6 +27,9 @@ COUNTING = 0.25
 # Seconds for which a change that waited for the caller's commit is repeated through passing
 # trouble.
 RERUN_FOR = 10.0
+# A job that was claimed longer than this before its expiry has started or is pending again by then:
+# workers give back within two seconds what they can't start.
+_CLAIMED_AHEAD = timedelta(seconds=10)
 
 
 # Which job has the id
@@ -101,7 +107,33 @@ def action_for(wanted: PreparedJob, holder: Any) -> DuplicateAction:
                 "next_args": wanted.values["args"],
                 "next_kwargs": wanted.values["kwargs"],
             }
+    elif holder.expires_at is not None and _may_expire_while_claimed(holder):
+        # It stands in for this dispatch, whose work would be lost with it.
+        columns["expires_at"] = _later_expiry(wanted)
     return DuplicateAction(outcome, columns)
+
+
+def _may_expire_while_claimed(holder: Any) -> bool:
+    """Whether a worker may give the job back unstarted after its expiry.
+
+    Its row does not tell whether it has started, so it keeps its dedup id.
+    """
+    return (
+        holder.status == Status.RUNNING
+        and holder.started_at is not None
+        and holder.started_at == holder.last_attempted_at
+        and holder.expires_at - holder.started_at < _CLAIMED_AHEAD
+    )
+
+
+def _later_expiry(wanted: PreparedJob) -> Greatest | None:
+    """Return the later of the row's expiry and that of the dispatch; None is never."""
+    new, field = wanted.expires_at, UTCDateTimeField()
+    if new is None:
+        return None
+    if isinstance(new, datetime):
+        new = Value(new, field)
+    return Greatest("expires_at", new, output_field=field)
 
 
 def _key_columns(wanted: PreparedJob, holder: Any) -> dict[str, Any]:
@@ -121,7 +153,8 @@ def can_wait_for_commit(answer: DuplicateAction, holder: Any) -> bool:
     a finished job holding the id.
     """
     if holder.status == Status.RUNNING:
-        return answer.outcome is not DispatchOutcome.RERUN
+        # The worker has to see these before it lets the job go.
+        return not answer.columns.keys() & {"rerun", "expires_at"}
     return holder.status in FINAL and not answer.columns
 
 

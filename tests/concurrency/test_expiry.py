@@ -63,6 +63,17 @@ def test_a_job_that_expires_during_a_dispatch_is_not_revived():
         assert caller.result().added
 
 
+def test_a_job_that_is_given_back_too_late_during_a_dispatch_loses_its_id():
+    dispatch(expires=HOUR)
+    [ahead] = claim()
+    expire(ahead)
+    with paused(duplicates, "write") as pause, in_thread(dispatch) as caller:
+        pause.wait()
+        Job.objects.release(ahead.token)
+        pause.resume()
+        assert caller.result().added
+
+
 def test_of_dispatches_beside_workers_one_gets_the_id():
     expire(old := dispatch(expires=HOUR).job)
     callers = [dispatch, lambda: dispatch(expires=HOUR)] * 2

@@ -239,6 +239,37 @@ def test_it_holds_its_dedup_id_no_longer(clock, rules, expires, has_worker):
     assert Job.objects.filter(pk=old.pk).retry().conflicts == {old.pk: new.pk}
 
 
+@pytest.mark.parametrize("expires", [None, HOUR, FAR])
+def test_a_job_that_was_claimed_ahead_runs_for_a_skipped_dispatch(expires):
+    job = dispatch(dedup="k")
+    [ahead] = claim()
+    expire(job)
+    assert dispatch(dedup="k", expires=expires) == job
+    Job.objects.release(ahead.token)
+    assert ids(claim()) == [job.pk]
+
+
+def test_such_a_job_has_the_later_of_both_expiries(clock):
+    job = dispatch(dedup="k")
+    [ahead] = claim()
+    expire(job)
+    before = row(job)["expires_at"]
+    dispatch(dedup="k", expires=FAR.replace(year=2000))
+    assert row(job)["expires_at"] == before
+    dispatch(dedup="k")
+    Job.objects.release(ahead.token)
+    clock.move(HOUR)
+    assert claim() == []
+    assert_expired(job)
+
+
+def test_a_job_that_was_claimed_early_keeps_its_expiry():
+    job = dispatch(dedup="k")
+    claim()
+    dispatch(dedup="k", expires=None)
+    assert row(job)["expires_at"] is not None
+
+
 def test_a_job_that_was_cancelled_in_time_keeps_its_id(clock):
     job = dispatch(dedup=Dedup("k", until="removed"))
     job.cancel()
