@@ -19,7 +19,7 @@ from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.log import redactor
 from django_leasequeue.worker.run import own_lease
 from django_leasequeue.worker.run.steps import Steps
-from django_leasequeue.worker.run.timeout import NO_LIMIT, Limit
+from django_leasequeue.worker.run.timeout import NO_TIME_LIMIT, RunTimeLimit
 
 if TYPE_CHECKING:
     DjangoContext = object
@@ -75,15 +75,15 @@ class JobContext(DjangoContext):
         job: ClaimedJob,
         task: TaskOptions | None,
         stopping: Event | Callable[[], bool],
-        limit: Limit | None = None,
+        limit: RunTimeLimit | None = None,
     ) -> None:
         #: The options of the task; None if this process does not know it.
         self.task = task
         #: The run's time limit. For the worker, not for tasks.
-        self.limit = limit or NO_LIMIT
+        self.limit = limit or NO_TIME_LIMIT
         if limit is None and task is not None:
             # Without a worker nothing interrupts the run.
-            self.limit = Limit(task.timeout_in(job.queue, job.timeout))
+            self.limit = RunTimeLimit(task.timeout_in(job.queue, job.timeout))
         self._job = job
         self._is_stopping = stopping.is_set if isinstance(stopping, Event) else stopping
 

@@ -98,7 +98,7 @@ class SupervisorLink(Protocol):
         """
 
     def began(self, job: ClaimedJob, task: TaskOptions, deadline: float) -> None:
-        """Report that a task with a timeout is about to be called; `deadline`: see Limit."""
+        """Report that a task with a timeout is about to be called; `deadline`: see RunTimeLimit."""
 
     def ended(self, job: ClaimedJob) -> None:
         """Report that this call is over, before anything is done with its result."""

@@ -15,7 +15,7 @@ from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
 from django_leasequeue.worker.run import atomic, runner
-from django_leasequeue.worker.run.timeout import Deadlines, Limit
+from django_leasequeue.worker.run.timeout import Deadlines, RunTimeLimit
 from django_leasequeue.worker.supervisor import killed_runs
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
 from django_leasequeue.worker.supervisor.lease_table import Holding, OrphanedJobs, Term
@@ -42,7 +42,7 @@ def deadlines():
 
 
 def limited(job, deadlines):
-    return JobContext(job, None, threading.Event(), Limit(SOON, deadlines))
+    return JobContext(job, None, threading.Event(), RunTimeLimit(SOON, deadlines))
 
 
 def loop():

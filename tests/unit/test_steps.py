@@ -18,7 +18,7 @@ from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.run import steps
 from django_leasequeue.worker.run.steps import StoreUnavailable
-from django_leasequeue.worker.run.timeout import Limit
+from django_leasequeue.worker.run.timeout import RunTimeLimit
 from tests.helpers import DEADLINE, eventually, in_thread, together
 from tests.task_runs import arun, claimed, context_of, run
 
@@ -361,7 +361,7 @@ def test_the_wrong_method_is_told():
 def run_with(store, task, by=run, seconds=None):
     """Run a task with these steps; return the outcome and the order of what `task` notes."""
     job, noted = claimed(max_attempts=5), []
-    one = JobContext(job, None, threading.Event(), Limit(seconds))
+    one = JobContext(job, None, threading.Event(), RunTimeLimit(seconds))
     one.step_store = store
 
     def call(context):

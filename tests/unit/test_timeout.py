@@ -24,7 +24,11 @@ from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.messages import PipeToSupervisor
 from django_leasequeue.worker.run import runner, timeout
-from django_leasequeue.worker.run.timeout import Deadlines, InterruptThread, Limit
+from django_leasequeue.worker.run.timeout import (
+    Deadlines,
+    InterruptThread,
+    RunTimeLimit,
+)
 from django_leasequeue.worker.supervisor.child_pool import ChildPlace
 from django_leasequeue.worker.supervisor.killed_runs import GRACE, TimedRun
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
@@ -49,7 +53,7 @@ def deadlines():
 
 def limited(job, seconds, deadlines=None, **reports):
     """The context of a run with a time limit."""
-    limit = Limit(seconds, deadlines, **reports)
+    limit = RunTimeLimit(seconds, deadlines, **reports)
     return JobContext(job, None, threading.Event(), limit)
 
 

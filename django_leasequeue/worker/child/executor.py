@@ -45,7 +45,7 @@ from django_leasequeue.worker.run import (
 from django_leasequeue.worker.run.callbacks import CallbackThreads, warn_not_called
 from django_leasequeue.worker.run.outcome import failure, let_go
 from django_leasequeue.worker.run.store import ProgressWriter, StepStore
-from django_leasequeue.worker.run.timeout import NO_LIMIT, Deadlines, Limit
+from django_leasequeue.worker.run.timeout import NO_TIME_LIMIT, Deadlines, RunTimeLimit
 from django_leasequeue.worker.threads import Stop, untraced
 
 # Seconds that threads have to close their connections.
@@ -212,7 +212,7 @@ class Executor:
             task = registry.get(job.task)
         except UnknownTask:
             task = None  # the runner returns the outcome for that
-        context = JobContext(job, task, self._is_stopping, self._limit(job, task))
+        context = JobContext(job, task, self._is_stopping, self._time_limit(job, task))
         context.step_store, context.database = self._steps, self._database
         run = Run(job, task, context, came_at)
         if (task and task.takes_context) or middleware.loaded():
@@ -221,13 +221,13 @@ class Executor:
             context.on_progress = partial(self._progress.put, run)
         return run
 
-    def _limit(self, job: ClaimedJob, task: TaskOptions | None) -> Limit:
+    def _time_limit(self, job: ClaimedJob, task: TaskOptions | None) -> RunTimeLimit:
         timeout = None if task is None else task.timeout_in(job.queue, job.timeout)
         if task is None or timeout is None:
-            return NO_LIMIT
+            return NO_TIME_LIMIT
         started = partial(self._leases.began, job, task)
         ended = partial(self._leases.ended, job)
-        return Limit(timeout, self._deadlines, started, ended)
+        return RunTimeLimit(timeout, self._deadlines, started, ended)
 
     def _run(self, run: Run) -> None:
         """Run a job in this thread."""

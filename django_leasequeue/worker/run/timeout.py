@@ -1,6 +1,6 @@
 """Ends runs that take longer than their time limit, by an exception in the task.
 
-Limit is the time limit of one run. At its deadline the thread of Deadlines raises JobTimeout in
+RunTimeLimit bounds one run. At its deadline the thread of Deadlines raises JobTimeout in
 the run's thread, or cancels its coroutine: within the call of the task, once, and never after it.
 """
 
@@ -161,7 +161,7 @@ class CancelCoroutine:
             self._task.cancel("The run took longer than its timeout.")
 
 
-class Limit:
+class RunTimeLimit:
     """The time limit of one run, from `start()` to `end()`; `seconds`: None for no limit.
 
     In between, the call of the task is put into the block of `in_thread()` or `in_coroutine()`,
@@ -216,4 +216,4 @@ class Limit:
 
 
 #: Shared by all runs without a time limit: nothing about it ever changes.
-NO_LIMIT = Limit(None)
+NO_TIME_LIMIT = RunTimeLimit(None)
