@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from hashlib import blake2b
 from string import Formatter
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias, TypeVar, cast
 
 from django_leasequeue.clock import Duration, seconds
 from django_leasequeue.dedup import LARGEST, check_text, check_whole
@@ -91,6 +91,10 @@ def from_json(kind: type[_Option], value: Any) -> Any:
 
 def as_concurrencies(wanted: Concurrencies | None) -> tuple[Concurrency, ...]:
     """Return the keys of the option `concurrency`; raise TypeError or ValueError if it is wrong."""
+    if isinstance(cast(object, wanted), int):
+        raise TypeError(
+            f"concurrency needs a key beside the number: Concurrency('key', limit={wanted})."
+        )
     found = tuple(
         one if isinstance(one, Concurrency) else Concurrency(one)
         for one in _listed("concurrency", wanted)

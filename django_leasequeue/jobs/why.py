@@ -180,9 +180,9 @@ def _no_slot(key: str, limit: int, jobs: list[int]) -> Cause:
     else:
         sentence = ngettext(
             "It waits for its turn: of its concurrency key “%(key)s” at most %(count)d job "
-            "runs at a time, now %(jobs)s.",
+            "runs at a time. Ids of the running jobs: %(jobs)s.",
             "It waits for its turn: of its concurrency key “%(key)s” at most %(count)d jobs "
-            "run at a time, now %(jobs)s.",
+            "run at a time. Ids of the running jobs: %(jobs)s.",
             limit,
         )
         if len(jobs) > MOST_NAMED:

@@ -56,6 +56,7 @@ _OPTIONS_ELSEWHERE = {
     "depends_on": "after",
     "eta": "run_at",
     "max_retries": "max_attempts",  # larger by one, since it counts the first run
+    "rate_limit": "rate",
     "retries": "max_attempts",
     "time_limit": "timeout",
 }
@@ -166,6 +167,9 @@ class BoundTask(Generic[P]):
         self._database: str | None = dispatch_options.pop("database", None)
         self._task, self._options = task, dispatch_options
         _check(f"{task.name} has no dispatch option", dispatch_options, OPTIONS)
+
+    def __repr__(self) -> str:
+        return f"{self._task.name}.using(...)"
 
     def using(self, **options: Unpack[UsingKeywords]) -> "BoundTask[P]":
         """Return the task with these options added; they replace earlier ones of the same name.

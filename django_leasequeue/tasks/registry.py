@@ -111,6 +111,10 @@ def resolve(task: Any) -> TaskOptions:
     """
     options = _named(task) if isinstance(task, str) else getattr(task, "options", None)
     if not isinstance(options, TaskOptions):
+        if hasattr(task, "using") and hasattr(task, "spec"):
+            raise TypeError(
+                f"{task!r} is no task. Pass the task itself, and its options by name beside it."
+            )
         raise TypeError(
             f"{task!r} is no task. Decorate the function with @task and pass it, or pass its "
             "registered name."

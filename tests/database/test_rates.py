@@ -398,3 +398,12 @@ def test_a_schedule_gives_its_jobs_limits(given, keys):
 def test_a_schedule_checks_its_rate_at_once():
     with pytest.raises(TypeError, match="rate must be a Rate"):
         every(hours=1, rate="10/m")
+
+
+def test_usual_mistakes_get_a_hint():
+    with pytest.raises(TypeError, match=r"Concurrency\('key', limit=3\)"):
+        add.using(concurrency=3).dispatch(1, 2)
+    with pytest.raises(TypeError, match=r"rate_limit.*'rate'"):
+        add.using(rate_limit="10/m")
+    with pytest.raises(TypeError, match=r"add.using\(...\) is no task. Pass the task"):
+        Schedule.objects.put("sum", add.using(queue="slow"), every(hours=1))

@@ -303,7 +303,7 @@ def test_blocked_by_its_concurrency_key(worker):
     claim()
     told = only(job, Kind.BLOCKED)
     assert told.data == {"key": "tenant:7", "limit": 2, "jobs": ids(running)}
-    assert f"now {running[0].pk}, {running[1].pk}." in told.sentence
+    assert f"running jobs: {running[0].pk}, {running[1].pk}." in told.sentence
     Job.objects.running().delete()
     assert "one is free" in only(job, Kind.BLOCKED).sentence
 
