@@ -59,7 +59,7 @@ def main():
     for one in (job, after, held, ended, ticked):
         page(f"/job/{one.pk}/change/")
     for model in ("queue", "worker", "schedule"):
-        [url] = set(re.findall(rf"/{model}/[^/\"?]+/change/", page(f"/{model}/")))
+        url = re.findall(rf"/{model}/[^/\"?]+/change/", page(f"/{model}/"))[0]
         page(url)
     done("run", job, "1 job is due now.")
     done("release", held, "waits again.")
@@ -71,7 +71,7 @@ def main():
         page(f"/job/{held.pk}/{verb}/", fields(html))
     assert not Job.objects.using("other").filter(pk=held.pk).exists()
     for verb in ("resume", "pause"):
-        page("/queue/", {"action": verb, "_selected_action": queue.pk})
+        page("/queue/", {"action": verb, "_selected_action": queue.pk, "reason": ""})
     page("/job/dashboard/", {"queue": "mail", "verb": "resume"})
     page(f"/queue/{queue.pk}/delete/", {"post": "yes"})
     assert not Queue.objects.using("other").exists()
