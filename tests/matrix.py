@@ -119,8 +119,8 @@ ON_POSTGRES = _files(
     "sessions",
     "tracing",
 )
-# MySQL and MariaDB get the same SQL, so the usual run has most of it on MariaDB, whose time zone and
-# locks show more. MySQL has the files that meet its own ids, types, errors, snapshots and plans.
+# MySQL and MariaDB get the same SQL, so the usual run has most of it on MariaDB, whose time zone
+# and locks show more. MySQL has what meets its own ids, types, errors, snapshots and plans.
 ON_MYSQL = _files(
     "database",
     "claim",

@@ -45,13 +45,16 @@ def test_every_file_is_run_once():
 
 
 def test_what_mysql_leaves_out_runs_on_mariadb():
-    assert {*matrix.NOT_ON_MYSQL} <= set(run_by(matrix.usual("mariadb-11.8")))
+    wanted = {*matrix.STATEMENTS, *matrix.PER_DATABASE, *matrix.STORMS}
+    assert wanted <= set(run_by(matrix.usual("mariadb-11.8")))
 
 
 @pytest.mark.parametrize("database", [*DATABASES, "mariadb-10.11"])
 def test_races_meet_every_database(database):
     races = {file for file in FILES if file.startswith(matrix.RACES)}
-    assert races - {*matrix.RACES_OF_WORKERS} <= set(run_by(matrix.usual(database)))
+    races -= {*matrix.RACES_OF_WORKERS}
+    assert races <= set(run_by(matrix.usual(database, is_matrix=True)))
+    assert races - {*matrix.STORMS} <= set(run_by(matrix.usual(database)))
 
 
 @pytest.mark.parametrize("database", WHOLE)
