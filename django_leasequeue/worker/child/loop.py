@@ -67,8 +67,12 @@ class Loop:
         reach = DatabaseReach(options.database)
         self._claimer = claimer or Claimer(options, worker, leases, wakeup, reach)
         self._executor = Executor(options, leases, running, stop, wakeup.wake, reach)
-        self._pruner = Pruner(options.database, worker)
-        self._scheduler = Scheduler(options.database)
+        self._background: list[Pruner | Scheduler] = []
+        # A caller that asked for one job alone waits for no other work.
+        if options.job is None:
+            self._background.append(Pruner(options.database, worker))
+            if not options.drain:
+                self._background.append(Scheduler(options.database))
         self._groups = GroupChecker(options.database)
 
     def run(self) -> int:
@@ -88,16 +92,13 @@ class Loop:
 
     def _work(self) -> int:
         self._executor.counter.start()
-        if self._options.job is None:
-            # A caller that asked for one job alone waits for no other work.
-            self._pruner.start()
-            if not self._options.drain:
-                self._scheduler.start()
+        for thread in self._background:
+            thread.start()
         try:
             while not self._stop.asked and self._left != 0 and not self._stop.retires:
                 self._turn()
-            self._pruner.stop()
-            self._scheduler.stop()
+            for thread in self._background:
+                thread.stop()
             self._log_end()
             if self._stop.retires and not self._stop.asked:
                 self._leases.retiring()
@@ -110,8 +111,8 @@ class Loop:
         finally:
             spare = self._stop.ends_at(self._options.shutdown_timeout) - clock.now()
             self._executor.counter.close(min(max(spare, _BACKGROUND), _FLUSH))
-            self._pruner.close(_BACKGROUND)
-            self._scheduler.close(_BACKGROUND)
+            for thread in self._background:
+                thread.close(_BACKGROUND)
             self._idle.close()
             lift_time_limit(self._options.database)
             close_idle()
