@@ -33,7 +33,6 @@ release = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["versi
 
 extensions = ["myst_parser", "sphinx.ext.autodoc"]
 source_suffix = {".md": "markdown"}
-exclude_patterns = ["notes.md"]  # for who works on the package, read in the repository
 
 myst_heading_anchors = 4  # the anchors that other pages, and readers, link to
 

@@ -6,7 +6,6 @@ import sqlite3
 import subprocess
 import sys
 
-import django
 import pytest
 from django.conf import settings
 
@@ -17,13 +16,6 @@ from tests.processes import ROOT
 pytestmark = pytest.mark.skipif(
     settings.DATABASE != "sqlite",
     reason="Its project is on SQLite; its code runs on each database in database/",
-)
-# So that the mail can be seen.
-CONSOLE = "django.core.mail.backends.console.EmailBackend"
-MAIL = (
-    f"MAILERS = {{'default': {{'BACKEND': '{CONSOLE}'}}}}"
-    if django.VERSION >= (6, 1)
-    else f"EMAIL_BACKEND = '{CONSOLE}'"
 )
 
 
@@ -36,9 +28,8 @@ def project(tmp_path):
         with (tmp_path / "shop" / "tasks.py").open("a") as file:
             file.write(snippet.code)
     with (tmp_path / "site_of_ann" / "settings.py").open("a") as file:
-        file.write('INSTALLED_APPS += ["django_leasequeue", "shop"]\n')
+        file.write('INSTALLED_APPS += ["shop"]\n')
         file.write("".join(s.code for s in documents.snippets(documents.SETTINGS)))
-        file.write(f"{MAIL}\n")
     return tmp_path
 
 
@@ -74,13 +65,7 @@ def test_first_screen(project, tmp_path):
         "WARNING",
     )
     (sign_up,) = documents.snippets(documents.SIGN_UP)
-    run(
-        project,
-        "manage.py",
-        "shell",
-        "--command",
-        f"from shop.tasks import *\n{sign_up.code}",
-    )
+    run(project, "manage.py", "shell", "--command", sign_up.code)
     log = tmp_path / "log"
     with log.open("wb") as file:
         worker = subprocess.Popen(
@@ -99,7 +84,7 @@ def test_first_screen(project, tmp_path):
         worker.kill()
         worker.wait()
     assert status(project) == "succeeded", log.read_text()
-    assert "Good to have you here." in log.read_text()
+    assert "Welcome, ann!" in log.read_text()
 
 
 def command(name):

@@ -3,9 +3,7 @@
 import sys
 from types import ModuleType
 
-import django
 import pytest
-from django.core import mail
 from django.core.management import call_command
 from django.db import connections
 
@@ -41,14 +39,6 @@ def names(tasks):
     return found
 
 
-@pytest.fixture
-def mailer(settings):
-    """Keep mail in memory, without Django 6.1's warning that a mailer must be chosen."""
-    if django.VERSION >= (6, 1):
-        backend = "django.core.mail.backends.locmem.EmailBackend"
-        settings.MAILERS = {"default": {"BACKEND": backend}}
-
-
 def drain():
     try:
         call_command("runjobs", "--in-process", "--drain", verbosity=0)
@@ -68,7 +58,7 @@ def test_what_is_dispatched(names):
     assert (prices.queue, prices.priority, prices.max_attempts) == ("slow", 20, 4)
     assert prices.run_at > prices.created_at
     assert welcome.queue == "mail" and welcome.max_attempts == 5
-    assert welcome.dedup_id == f"welcome:{names['user'].pk}"
+    assert welcome.args == [names["user"].pk]
     assert delayed.priority == 20 and delayed.run_at > delayed.created_at
     assert new_year.run_at == names["new_year"]
     assert (first.queue, slow.queue) == ("reports", "slow")
@@ -79,17 +69,17 @@ def test_what_is_dispatched(names):
     assert names["outcome"] == "skipped"
 
 
-def test_what_is_run(names, mailer):
+def test_what_is_run(names, capsys):
     assert drain() is None
     later = Job.objects.pending()
     assert later.count() == 3  # in a minute, in an hour, and in 2050
-    assert [message.to for message in mail.outbox] == [["ann@example.com"]]
+    assert "Welcome, ann!" in capsys.readouterr().out
     report = names["first"]
     report.refresh_from_db()
     assert report.result == "Report of 2049"
 
 
-def test_how_a_run_ends(names, mailer):
+def test_how_a_run_ends(names):
     charge = names["charge"]
     jobs = {
         answer: charge.dispatch(answer).job
@@ -124,7 +114,7 @@ def test_settings(settings):
 def test_options_for_sqlite(tmp_path):
     (snippet,) = documents.snippets(documents.SETTINGS)
     default = {"ENGINE": "django.db.backends.sqlite3", "NAME": tmp_path / "db.sqlite3"}
-    there = {"DATABASES": {"default": default}}
+    there = {"DATABASES": {"default": default}, "INSTALLED_APPS": []}
     exec(snippet.code, there)
     handler = type(connections)(there["DATABASES"])
     try:

@@ -14,11 +14,11 @@ from tests.server_programs import NAMES
 
 # Where each command is run, besides CI, which runs README's two as they stand.
 COMMANDS = {
+    "python -m pip install .": "test_packaging.py builds what pip installs",
+    "python manage.py migrate": "crash/test_readme.py",
     "python manage.py runjobs": "crash/test_readme.py",
     "python3 -m example_project": "test_the_demo_command, crash/test_demo.py",
     "python3 -m tests": "test_the_test_command",
-    "python -m pip install .": "test_packaging.py builds what pip installs",
-    "python manage.py migrate": "crash/test_readme.py",
 }
 
 
@@ -54,18 +54,18 @@ def test_every_page_is_linked():
 
 
 def test_first_screen():
-    order = ["```python", "dispatch ──▶", "| promised |", "manage.py runjobs"]
-    places = [documents.TEXT.index(text) for text in [*order, "(example_project)"]]
+    order = ["pip install", "INSTALLED_APPS", "manage.py migrate", "@task"]
+    order += [".dispatch(", "manage.py runjobs", "(example_project)", "it promises"]
+    places = [documents.TEXT.index(text) for text in order]
     assert places == sorted(places)
-    code = [line for line in documents.blocks("python")[0].splitlines() if line]
-    assert len([line for line in code if not line.startswith("# ")]) <= 12
+    assert documents.TEXT.partition("manage.py runjobs")[0].count("\n") < 65
     assert len(documents.TEXT.splitlines()) < 300
 
 
 def test_each_command_is_run_by_a_test():
     assert documents.commands() == list(COMMANDS)
     languages = re.findall(r"^```(\w+)$", documents.TEXT, re.M)
-    assert set(languages) == {"python", "text", "console"}
+    assert set(languages) == {"python", "console"}
 
 
 def test_the_demo_command(monkeypatch):

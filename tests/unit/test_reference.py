@@ -14,6 +14,7 @@ import django_leasequeue.management.commands as commands
 from django_leasequeue import backoff, conf, signals
 from django_leasequeue.clock import INHERIT
 from django_leasequeue.conf.settings import PER_QUEUE, SETTINGS, read
+from django_leasequeue.models import Job
 from django_leasequeue.tasks.job_spec import JobSpec
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
@@ -100,6 +101,12 @@ def test_options_of_a_dispatch():
     assert {"args", "kwargs", "database"} <= set(re.findall(r"`(\w+)`", text))
 
 
+def test_fields_of_a_job():
+    cells = re.findall(r"^\| (`.+?`) \|", page("fields"), re.M)
+    listed = plain(", ".join(cells)).split(", ")
+    assert sorted(listed) == sorted(field.name for field in Job._meta.fields)
+
+
 def test_context():
     known = {name for name in vars(JobContext) if not name.startswith("_")}
     known |= {"task"}  # an attribute of each
@@ -166,8 +173,14 @@ def test_verbs_of_jobs():
         for action in parser._actions
         if isinstance(action, argparse._SubParsersAction)
     ]
-    rows = documents.table("verb", section(page("commands"), "jobs"))
-    listed = {plain(verb): set(plain(options).split(", ")) for verb, options in rows}
+    text = section(page("commands"), "jobs")
+    filters = ", ".join(row[0] for row in documents.table("filter", text))
+    assert "Every verb takes `--json` and `--database`." in text
+    listed = {
+        plain(verb): {"--json", "--database"}
+        | set(re.findall(r"--[\w-]+", options.replace("filters", filters)))
+        for verb, _, options in documents.table("verb", text)
+    }
     assert listed == {
         verb: set(own_options(parser)) - {"-h", "--help"}
         for verb, parser in verbs.choices.items()
