@@ -129,15 +129,17 @@ LOCK_HELD = f"""
 SELECT id FROM leasequeue_job FORCE INDEX (PRIMARY) WHERE {_HELD}
 ORDER BY id FOR UPDATE SKIP LOCKED
 """
-# Each row has its case. Out of a JSON object, the server would read all of it for each row.
+# INTERVAL() finds a row's place among the sorted ids by binary search. A CASE or a JSON object
+# would be read whole for each row.
 SETTLE = f"""
 UPDATE leasequeue_job FORCE INDEX (PRIMARY) SET
     status = 'succeeded',
     attempts = attempts + 1,
-    result = CASE id {{cases}} END,
+    result = ELT(INTERVAL(id, {{ids}}), {{results}}),
     finished_at = UTC_TIMESTAMP(6),
-    run_started_at = last_attempted_at + INTERVAL (CASE id {{delays}} END) MICROSECOND,
-    run_seconds = CASE id {{lengths}} END / 1e6,
+    run_started_at = last_attempted_at
+        + INTERVAL ELT(INTERVAL(id, {{ids}}), {{delays}}) MICROSECOND,
+    run_seconds = ELT(INTERVAL(id, {{ids}}), {{lengths}}) / 1e6,
     last_token = processing_token,
     processing_token = NULL,
     processing_until = NULL

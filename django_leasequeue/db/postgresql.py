@@ -151,7 +151,8 @@ SELECT {_COLUMNS}, claims, last_attempted_at FROM leasequeue_job
 WHERE status = 'running' AND processing_token = %(token)s
 """
 
-# An update can't pass over locked rows, a read can.
+# An update can't pass over locked rows, a read can. WIDTH_BUCKET finds a row's place among the
+# sorted ids by binary search.
 SETTLE = """
 UPDATE leasequeue_job SET
     status = 'succeeded',
@@ -159,8 +160,8 @@ UPDATE leasequeue_job SET
     result = COALESCE(%(result)s::text, %(results)s::jsonb ->> id::text),
     finished_at = STATEMENT_TIMESTAMP(),
     run_started_at = last_attempted_at
-        + (%(times)s::jsonb -> id::text ->> 0)::float8 * INTERVAL '1 microsecond',
-    run_seconds = (%(times)s::jsonb -> id::text ->> 1)::float8 / 1000000,
+        + (%(delays)s::float8[])[WIDTH_BUCKET(id, %(ids)s::bigint[])] * INTERVAL '1 microsecond',
+    run_seconds = (%(lengths)s::float8[])[WIDTH_BUCKET(id, %(ids)s::bigint[])] / 1000000,
     last_token = processing_token,
     processing_token = NULL,
     processing_until = NULL

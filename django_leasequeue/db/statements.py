@@ -400,7 +400,11 @@ def settle(
     }
     if connection.vendor == "mysql":
         return _settle_in_two(rows, results, times, held, in_block)
-    held["times"] = json.dumps(times)
+    if connection.vendor == "sqlite":
+        held["times"] = json.dumps(times)
+    else:
+        for name, numbers in _times_in_order(times, sorted(results)).items():
+            held[name] = f"{{{numbers}}}"
     # Characters as they are: not every encoding of a database has one for each escape.
     written = (
         {"result": None, "results": json.dumps(results, ensure_ascii=False)}
@@ -427,21 +431,31 @@ def _settle_in_two(
         contextlib.suppress(_RowsChanged),
         contextlib.nullcontext() if needs_no_block else write_transaction(rows),
     ):
-        ids = _ids_of(rows, "LOCK_HELD", held)
+        ids = sorted(_ids_of(rows, "LOCK_HELD", held))
         if ids:
             texts = {f"result_{pk}": results[pk] for pk in ids}
-            cases = " ".join(f"WHEN {pk} THEN %(result_{pk})s" for pk in ids)
-            sql = _text("SETTLE", rows).replace("{cases}", cases)
-            pairs = [(pk, times[pk] or ("NULL", "NULL")) for pk in ids]
-            for place, name in enumerate(("{delays}", "{lengths}")):
-                whens = (f"WHEN {pk} THEN {pair[place]}" for pk, pair in pairs)
-                sql = sql.replace(name, " ".join(whens))
+            sql = _text("SETTLE", rows).format(
+                ids=",".join(map(str, ids)),
+                results=",".join([f"%({name})s" for name in texts]),
+                **_times_in_order(times, ids),
+            )
             with connection.cursor() as cursor:
                 cursor.execute(sql, {**held, **texts, "ids": _ids(ids, connection)})
                 if cursor.rowcount != len(ids):
                     raise _RowsChanged
         return ids
     return []
+
+
+def _times_in_order(
+    times: Mapping[int, tuple[int, int] | None], ids: list[int]
+) -> dict[str, str]:
+    """Return the delays and the lengths of these jobs' runs, each as numbers between commas."""
+    pairs = [times[pk] or ("NULL", "NULL") for pk in ids]
+    return {
+        "delays": ",".join([str(delay) for delay, _ in pairs]),
+        "lengths": ",".join([str(length) for _, length in pairs]),
+    }
 
 
 def _ids_of(rows: QuerySet[Any], name: str, values: Mapping[str, Any]) -> list[int]:
