@@ -65,14 +65,14 @@ class DedupConflict(LeaseQueueError):
 
 
 class DispatchConflict(LeaseQueueError):
-    """The dispatch could not be decided inside the caller's transaction."""
+    """Other transactions kept the dispatch from taking its dedup id or finding the holder."""
 
     def __init__(self, dedup_id: str, queue: str, why: str) -> None:
         self.dedup_id, self.queue, self.why = dedup_id, queue, why
         super().__init__(
             f"The dispatch of {dedup_id!r} in queue {queue!r} was not decided: {why}. Nothing "
-            "was stored. Run the whole transaction again, or dispatch in "
-            "transaction.on_commit()."
+            "was stored. Try again. If the dispatch is inside a transaction, repeat the whole "
+            "transaction or dispatch in transaction.on_commit()."
         )
 
 

@@ -8,7 +8,6 @@ from django.db import connections, migrations
 from django.db.migrations.executor import MigrationExecutor
 
 from django_leasequeue.models import Job
-from django_leasequeue.operations import LatestKeepsDedupId
 from django_leasequeue.tasks import registry
 from tests import documents
 from tests.factories import JobFactory
@@ -29,30 +28,31 @@ def module(monkeypatch):
 
 
 def test_the_snippets(module):
-    assert len(BLOCKS) == 5
+    assert len(BLOCKS) == 4
     for code in BLOCKS[:-1]:
         exec(code, vars(module))
     jobs = Job.objects.order_by("pk").values_list("dedup_id", "queue", "suppressed")
-    assert list(jobs) == [(f"index:{n}", "search", n == 7) for n in (7, 8, 9)]
+    assert list(jobs) == [(f"index:{n}", "search", n == 7) for n in (7, 9)]
     assert module.attempt == 1
 
 
 def test_the_migration(module):
-    """It can be run on a table without the constraint, where jobs share an id."""
+    """As a migration of the project's app, it lets the constraint be restored."""
     exec(BLOCKS[-1], vars(module))
-    migration = module.Migration("0002_dedup", "leasequeue")
-    assert isinstance(migration.operations[0], LatestKeepsDedupId)
+    migration = module.Migration("0002_dedup", "shop")
     constraint = Job._meta.constraints[0]
-    assert migration.operations[1].constraint == constraint
+    assert f"`{constraint.name}`" in documents.DEDUP
     with scratch_database("other"):
         before = migrations.Migration("0001_before", "leasequeue")
         before.operations = [migrations.RemoveConstraint("job", constraint.name)]
-        state = MigrationExecutor(connections["other"]).loader.project_state()
+        loader = MigrationExecutor(connections["other"]).loader
         with connections["other"].schema_editor() as editor:
-            state = before.apply(state, editor)
+            before.apply(loader.project_state(), editor)
         jobs = [JobFactory(using="other", dedup_id="k") for _ in range(3)]
         with connections["other"].schema_editor(atomic=migration.atomic) as editor:
-            migration.apply(state, editor)
+            migration.apply(loader.project_state(migration.dependencies[-1]), editor)
+        with connections["other"].schema_editor() as editor:
+            before.unapply(loader.project_state(), editor)
         ids = dict(Job.objects.using("other").values_list("pk", "dedup_id"))
         assert ids == {jobs[0].pk: None, jobs[1].pk: None, jobs[2].pk: "k"}
         with connections["other"].cursor() as cursor:

@@ -238,7 +238,7 @@ def test_a_hidden_holder_leaves_the_transaction_usable(dispatch):
         one("k")
         with pytest.raises(DispatchConflict, match="snapshot can't see") as caught:
             other.do(dispatch, "k")
-        assert "Run the whole transaction again" in str(caught.value)
+        assert "repeat the whole transaction" in str(caught.value)
         other.do(Effect.objects.create, name="after")
         other.commit()
     assert Effect.objects.count() == 1

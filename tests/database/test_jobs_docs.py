@@ -121,7 +121,8 @@ def test_remove():
 )
 def test_the_tables_name_what_is_told(section, answer):
     rows = documents.table("`done.` | ids of jobs that", TEXT.partition(section)[2])
-    assert [row[0].strip("`") for row in rows] == list(answer._fields)
+    rows += documents.table("`done.` | in every result: jobs that", TEXT)
+    assert sorted(row[0].strip("`") for row in rows) == sorted(answer._fields)
 
 
 def test_where_a_job_comes_from():

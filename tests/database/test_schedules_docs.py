@@ -85,7 +85,7 @@ def test_the_verbs(module):
 def test_the_table_of_options():
     told = {
         name.strip("`, ")
-        for row in documents.table("of both", TEXT)
+        for row in documents.table("option", TEXT)
         for name in row[0].split()
     }
     fields = Recurrence.__dataclass_fields__.keys() - {"kind", "text", "tz"}

@@ -118,7 +118,7 @@ def test_context():
 
 def test_signals():
     known = {name for name, value in vars(signals).items() if isinstance(value, Signal)}
-    assert set(named(documents.table("signal", page("signals")))) == known
+    assert set(named(documents.table("signal", page("hooks")))) == known
 
 
 def own_options(parser):

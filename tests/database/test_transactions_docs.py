@@ -1,0 +1,29 @@
+"""The Python of docs/transactions.md does what the text beside it says."""
+
+import pytest
+from django.contrib.auth.models import User
+from django.db import transaction
+
+from django_leasequeue.models import Job
+from django_leasequeue.tasks import registry
+from tests import documents
+from tests.processes import ROOT
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+TEXT = (ROOT / "docs/transactions.md").read_text()
+
+
+@pytest.mark.parametrize(
+    "function, jobs_before_commit", [("sign_up", 1), ("sign_up_then_dispatch", 0)]
+)
+def test_only_a_committed_user_gets_a_job(monkeypatch, function, jobs_before_commit):
+    monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
+    names = {"__name__": "tests.tasks.transactions_docs"}
+    exec("".join(documents.blocks("python", TEXT)), names)
+    with transaction.atomic():
+        names[function]("bob")
+        assert Job.objects.count() == jobs_before_commit
+        transaction.set_rollback(True)
+    names[function]("ann")
+    assert Job.objects.get().args == [User.objects.get().pk]
