@@ -6,8 +6,8 @@
     ... --break-order       lock through the dedup index: InnoDB may deadlock, with --remove
 
 It goes on until --added jobs were added and --lost inserts were lost, with new ids for the
-old ones after each --fresh added jobs; checks that all was right; prints a row of the table in
-docs/dedup.md; and exits with 1 if anything was wrong. The server should be its own: on MySQL
+old ones after each --fresh added jobs; checks that all was right; prints figures for
+docs/performance.md; and exits with 1 if anything was wrong. The server should be its own: on MySQL
 and MariaDB deadlocks are counted for the whole server.
 """
 

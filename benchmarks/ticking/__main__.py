@@ -2,7 +2,7 @@
 
 Eight processes tick one schedule of a second for a minute on a private, durable server. With
 --kill one of them, at random, dies of SIGKILL about every two seconds, and another takes its
-place. Prints a row of the table in docs/schedules.md, and exits with 1 if a tick has no job or
+place. Prints figures for docs/performance.md, and exits with 1 if a tick has no job or
 two.
 """
 
