@@ -6,6 +6,7 @@ the setting TRACING. Arguments and results of jobs never go into a span.
 
 import json
 import logging
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -29,22 +30,28 @@ def suppressed() -> AbstractContextManager[None]:
     return _attached(context.set_value("suppress_instrumentation", True))
 
 
+def flush(seconds: float) -> None:
+    """Have the SDK export the spans that it still holds, and wait for at most `seconds`."""
+    force_flush = getattr(trace.get_tracer_provider(), "force_flush", None)
+    if force_flush is not None:
+        # The SDK's own timeout does not interrupt an export to a silent collector.
+        thread = threading.Thread(
+            target=force_flush, name="leasequeue-spans", daemon=True
+        )
+        thread.start()
+        thread.join(seconds)
+
+
 def dispatch(wanted: list[PreparedJob], store: Callable[[], list[Any]]) -> list[Any]:
     """Call `store()` in a span, whose context each of the jobs gets into its row."""
     queue = _common(wanted, "queue")
     attributes = _attributes("send", queue, _common(wanted, "task"))
     if len(wanted) > 1:
         attributes["messaging.batch.message_count"] = len(wanted)
-    with _tracer.start_as_current_span(
-        f"send {queue}" if queue else "send",
-        kind=SpanKind.PRODUCER,
-        attributes=attributes,
-        # The message of a database's error may quote arguments.
-        record_exception=False,
-        set_status_on_exception=False,
-    ) as span:
+    with _send_span(f"send {queue}" if queue else "send", attributes) as span:
         headers: dict[str, str] = {}
-        propagate.inject(headers)
+        with _errors_logged():
+            propagate.inject(headers)
         if headers:
             stored = {"headers": headers, "sent_at": time.time_ns() / 1e9}
             size = len(json.dumps(stored))
@@ -64,6 +71,20 @@ def dispatch(wanted: list[PreparedJob], store: Callable[[], list[Any]]) -> list[
             span.set_attribute("messaging.message.id", str(job.pk))
             span.set_attribute("leasequeue.outcome", outcome.value)
         return done
+
+
+@contextmanager
+def _send_span(name: str, attributes: dict[str, Any]) -> Iterator[trace.Span]:
+    """Run the block in a new span. It records no exception, which may quote arguments."""
+    span: trace.Span = trace.INVALID_SPAN
+    with _errors_logged():
+        span = _tracer.start_span(name, kind=SpanKind.PRODUCER, attributes=attributes)
+    try:
+        with _attached(trace.set_span_in_context(span)):
+            yield span
+    finally:
+        with _errors_logged():
+            span.end()
 
 
 def start_run(job: ClaimedJob) -> "RunSpan | None":
@@ -118,7 +139,7 @@ class RunSpan:
         events: dict[str, dict[str, Any]] = {}
         error_type = None
         if isinstance(outcome, Failed | RetryLater):
-            # From the stored error, which is without what the task hides.
+            # From the stored error, in which hidden arguments are redacted.
             error_type = outcome.error.get("exception_class", "_OTHER")
             events["exception"] = {
                 "exception.type": error_type,
@@ -185,8 +206,8 @@ def _attached(current: Context) -> Iterator[None]:
 
 @contextmanager
 def _errors_logged() -> Iterator[None]:
-    """Keep an error in the project's sampler or span processor from ending the worker."""
+    """Log an error of the project's sampler, propagator or span processor, and go on."""
     try:
         yield
     except Exception:
-        logger.exception("The span of a run is lost.")
+        logger.exception("OpenTelemetry raised an error, so a trace is incomplete.")

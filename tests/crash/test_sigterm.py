@@ -60,6 +60,18 @@ def test_148_an_idle_worker_stops(worker):
     assert "was lost" not in process.output
 
 
+def test_spans_are_exported_though_a_job_outlasts_the_stop(
+    worker_process, announcement
+):
+    tasks.announce_then_wait.dispatch(announcement.path)
+    modules = [*SETTINGS["TASK_MODULES"], "tests.batched_spans"]
+    process = worker_process(HASTY, settings={"TRACING": True, "TASK_MODULES": modules})
+    announcement.wait()
+    process.send(signal.SIGTERM)
+    assert process.wait() == 0
+    assert '"leasequeue.outcome": "released"' in process.output
+
+
 def waits(pid):
     """Whether the main thread of a process has nothing to do: fifty looks see it at one rest.
 

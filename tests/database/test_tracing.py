@@ -1,6 +1,7 @@
 """Spans of dispatches and runs, with OpenTelemetry's SDK and an exporter in memory."""
 
 import sys
+import threading
 from contextlib import suppress
 
 import pytest
@@ -20,6 +21,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import tracing
 from tests import tasks
+from tests.helpers import DEADLINE, eventually
 from tests.job_rows import temporary_task
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -161,12 +163,22 @@ def test_a_row_without_a_usable_context_starts_a_trace(spans, stored):
 
 @pytest.mark.parametrize("method", ["on_start", "on_end"])
 def test_a_broken_span_processor_costs_no_job(provider, method):
-    tasks.add.dispatch(1, 2)
     broken = SpanProcessor()
     setattr(broken, method, None)
     provider.add_span_processor(broken)
+    tasks.add.dispatch(1, 2)
     drain()
     assert Job.objects.get().result == 3
+
+
+def test_a_silent_collector_does_not_hold_up_a_flush(provider, monkeypatch):
+    answered, exports = threading.Event(), []
+    provider.force_flush = lambda: exports.append(answered.wait(DEADLINE))
+    monkeypatch.setattr(tracing.trace, "get_tracer_provider", lambda: provider)
+    tracing.flush(0.01)
+    assert not exports
+    answered.set()
+    eventually(lambda: exports)
 
 
 def test_without_the_setting(spans, settings):

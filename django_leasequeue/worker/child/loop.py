@@ -9,6 +9,7 @@ import time
 from math import inf
 
 from django_leasequeue import clock
+from django_leasequeue.conf import conf
 from django_leasequeue.jobs.claim import Claim
 from django_leasequeue.signals import worker_started, worker_stopped
 from django_leasequeue.worker.child.background import GroupChecker, Pruner
@@ -35,6 +36,8 @@ _OUT_OF_THE_WAY = 0.0001
 # Seconds for the last step of the pruner and of the scheduler; what does not end in time is
 # rolled back.
 _BACKGROUND = 1.0
+# Seconds to export the last spans.
+_EXPORT = 1.0
 
 
 class Loop:
@@ -85,10 +88,14 @@ class Loop:
             send_about_worker(worker_started, self._worker, using)
         try:
             with untraced():
-                return self._work()
+                left = self._work()
         finally:
             if is_worker:
                 send_about_worker(worker_stopped, self._worker, using)
+        if left and conf.tracing:
+            # The process will skip its exit handlers, in which the SDK exports its last spans.
+            conf.tracer.flush(_EXPORT)
+        return left
 
     def _work(self) -> int:
         self._executor.counter.start()
