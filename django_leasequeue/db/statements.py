@@ -82,6 +82,8 @@ class ClaimedRow(NamedTuple):
     timeout: float | None
     # Seconds; None if the job does not expire, or has started before.
     expires_in: float | None
+    # In the same form as `run_at`; None if the job was never blocked.
+    unblocked_at: Any
     trace_context: str | None
     id: int
     queue: str

@@ -313,6 +313,8 @@ def _jobs(
         job = ClaimedJob(*values)
         job.timeout = row.timeout
         job.due_at, job.trace_context = row.run_at, row.trace_context
+        if row.unblocked_at is not None:
+            job.due_at = max(row.run_at, row.unblocked_at)
         if row.expires_in is not None:
             job.start_by = sent_at + row.expires_in
         if row.limits is not None:

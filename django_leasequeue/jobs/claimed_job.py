@@ -68,7 +68,7 @@ class ClaimedJob:
     unstored_progress: str | None = None
     # The column `limits`: None unless it has a rate or several concurrency keys.
     limits: Any = None
-    # The columns `run_at` and `trace_context`, as the driver returned them.
+    # The later of `run_at` and `unblocked_at`, and `trace_context`, as the driver returned them.
     due_at: float | str | datetime | None = None
     trace_context: str | None = None
     # When its run began, and how long it took; None until then.
@@ -92,7 +92,7 @@ class ClaimedJob:
 
     @property
     def waited(self) -> float | None:
-        """Seconds from when the job was due to the start of its run; None if that is unknown."""
+        """Seconds from when the job was due and unblocked to its start; None if unknown."""
         due = self.due_at
         if due is None or self.began_at is None:
             return None
@@ -144,10 +144,11 @@ class RunStats:
     def as_stored(self) -> dict[str, Any]:
         """Return the numbers as JSON values."""
         # Binary fractions add up exactly in any order. A sum that fell by a rounding error would
-        # look like a restart to Prometheus.
+        # look like a restart to Prometheus. With a backlog, waits soon add up to billions of
+        # seconds, so they get a coarser fraction.
         return {
             "outcomes": self.outcomes,
-            "wait": [self.wait.counts, round(self.wait.sum * 1024**2) / 1024**2],
+            "wait": [self.wait.counts, round(self.wait.sum * 256) / 256],
             "run": [self.run.counts, round(self.run.sum * 1024**2) / 1024**2],
         }
 

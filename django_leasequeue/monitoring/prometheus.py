@@ -97,7 +97,7 @@ def _runs(totals: runs.Counts) -> Iterator[Metric]:
         "leasequeue_runs", "Runs that have ended.", labels=[*labels, "outcome"]
     )
     wait = HistogramMetricFamily(
-        "leasequeue_wait_seconds", "From a job's due time to its start.", labels=labels
+        "leasequeue_wait_seconds", "How long jobs waited for a worker.", labels=labels
     )
     run = HistogramMetricFamily(
         "leasequeue_run_seconds", "The length of runs.", labels=labels

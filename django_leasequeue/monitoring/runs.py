@@ -13,14 +13,13 @@ from typing import Any
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.clock import BOUNDS, Histogram
+from django_leasequeue.clock import BOUNDS
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs.claimed_job import RunStats
 from django_leasequeue.models import Job, RunCount
 
 __all__ = [
     "BOUNDS",
-    "Histogram",
     "RunStats",
     "store",
     "sum_reports",

@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 from django.core.management import call_command
-from django.db import OperationalError
+from django.db import OperationalError, connection
 
 from django_leasequeue import db, history
 from django_leasequeue.models import Job, RunCount
@@ -13,7 +13,8 @@ from django_leasequeue.outcomes import Cancelled, Failed, Succeeded
 from django_leasequeue.worker.child.background import RunCounter
 from django_leasequeue.worker.child.runs import Run
 from tests import tasks
-from tests.helpers import eventually, together
+from tests.callers import caller
+from tests.helpers import DEADLINE, eventually, paused
 from tests.job_rows import claim
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -58,12 +59,15 @@ def test_the_time_of_an_earlier_run_is_not_shown():
     assert history.run_time(job) == second
 
 
-def test_the_wait_counts_from_the_due_time():
+@pytest.mark.parametrize(("unblocked", "left_out"), [(None, 0), (-60, 0), (60, 60)])
+def test_the_wait_counts_from_when_the_job_was_due_and_unblocked(unblocked, left_out):
     due = db.database_now("default") - timedelta(hours=1)
     tasks.add.using(run_at=due).dispatch(1, 2)
+    Job.objects.update(unblocked_at=unblocked and due + timedelta(seconds=unblocked))
     [job] = claim()
     job.began_at = job.received_at + 5
-    assert job.waited == pytest.approx((job.claimed_at - due).total_seconds() + 5)
+    since_due = (job.claimed_at - due).total_seconds() + 5
+    assert job.waited == pytest.approx(since_due - left_out)
 
 
 def test_a_worker_counts_also_runs_that_leave_no_row(settings):
@@ -125,18 +129,38 @@ def test_labels_are_bounded(monkeypatch):
     assert counted() == {"a": {"succeeded": 2}, runs.OTHER: {"succeeded": 2}}
 
 
-def test_counts_never_fall_while_several_workers_sum_them():
-    def work(*_):
-        seen = 0
-        for _ in range(8):
-            report()
-            runs.sum_reports("default")
-            before, seen = seen, counted()["t"]["succeeded"]
-            assert seen > before
+def test_a_run_counts_once_while_two_workers_sum_reports():
+    report()
+    runs.sum_reports("default")
+    report()
+    with caller() as first, caller() as second:
+        # The first has added the report to the total, and has not deleted it yet.
+        with paused(runs, "_add_to_periods") as pause:
+            sums = [first.start(runs.sum_reports, "default")]
+            pause.wait()
+            assert counted() == {"t": {"succeeded": 2}}
+            sums.append(second.start(runs.sum_reports, "default"))
+            if connection.vendor == "sqlite":
+                second.wait_until_sent("BEGIN")
+            else:
+                second.wait_until_blocked()
+        for one in sums:
+            one.result(DEADLINE)
+    assert counted() == {"t": {"succeeded": 2}}
+    assert runs.task_times("default")[0]["t"].run.count == 2
 
-    together(4, work)
-    assert counted() == {"t": {"succeeded": 32}}
-    assert runs.task_times("default")[0]["t"].run.count == 32
+
+def test_a_large_sum_of_waits_is_the_same_in_any_order():
+    def total(waits):
+        summed = runs.RunStats()
+        for wait in waits:
+            one = runs.RunStats()
+            one.add("succeeded", wait, 0)
+            summed.merge(one.as_stored())
+        return summed.wait.sum
+
+    waits = [1e12, *[0.1] * 10]
+    assert total(waits) == total(reversed(waits))
 
 
 def test_quantiles():

@@ -25,7 +25,7 @@ def test_each_claim_returns_what_a_claimed_job_has(texts):
     found = {}
     for name, text in vars(texts).items():
         if name.isupper() and (match := RETURNED.search(str(text))):
-            listed = match[1].replace("DATE_PART('epoch', run_at)", "run_at")
+            listed = re.sub(r"DATE_PART\('epoch', (\w+)\)", r"\1", match[1])
             listed = listed.replace(texts._EXPIRES_IN, "expires_in")
             found[name] = [column.strip() for column in listed.split(",")]
     in_one = {"CLAIMED"} if texts is mysql else {"CLAIM", "CLAIMED"}
