@@ -245,6 +245,7 @@ def _end_waits(
     if facts := {pk: failures[pk] for pk in waiting - ready}:
         events = changes.events_by_user(changes.CANCELLED, locked[0][-1], facts)
         db.with_ids(rows, facts, **guard).update(**changes.cancelled(), **events)
+        changes.log_changes(rows.db, cancelled=facts)
     return over, waiting
 
 

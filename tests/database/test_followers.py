@@ -64,6 +64,14 @@ def state(job):
     return "blocked" if values["blocked"] == AWAITS_JOBS else values["status"]
 
 
+def test_each_cancelled_follower_is_logged(caplog):
+    _, *rest = links(3)
+    with caplog.at_level("INFO", "django_leasequeue.jobs"):
+        end(claim()[0], FAILED)
+    lines = [(one.job_id, one.change) for one in caplog.records]
+    assert lines == [(job.pk, "cancelled") for job in rest]
+
+
 @pytest.mark.parametrize("order", [1, -1])
 def test_it_starts_after_the_last_success(two, order):
     job = follow(two)
