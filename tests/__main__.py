@@ -154,6 +154,11 @@ class Session:
             except ServerMissing as missing:
                 # No failure, even if all are required: not every MariaDB comes with it.
                 self.left_out.append(f"MariaDB in a cluster: {missing}")
+        if self.options.matrix:
+            try:
+                machine.promtool(install=install)
+            except ServerMissing as missing:
+                self.say_missing(f"The alert rules: {missing}")
         if "postgres" in map(kind_of, programs):
             try:
                 machine.pooler(install=install)

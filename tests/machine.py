@@ -33,6 +33,7 @@ FROM_CONDA = {
     "postgres-18": "postgresql=18",
 }
 GET_GALERA = bootstrap.ROOT / ".ci" / "get-galera"
+GET_PROMTOOL = bootstrap.ROOT / ".ci" / "get-promtool"
 
 
 @dataclass(frozen=True)
@@ -108,6 +109,17 @@ def galera(*, install=True):
         except CannotInstall as error:
             raise ServerMissing(f"{missing}; {error}") from None
     return server_programs.galera()
+
+
+def promtool(*, install=True):
+    """Install promtool into a private folder if need be. Raises ServerMissing."""
+    if install and not server_programs.promtool() and shutil.which("apt-get"):
+        try:
+            _unpack(GET_PROMTOOL, server_programs.private_folder("prometheus"))
+        except CannotInstall as error:
+            raise ServerMissing(str(error)) from None
+    if not server_programs.promtool():
+        raise ServerMissing("promtool is not installed")
 
 
 def interpreter(series, *, install=True, required=False):

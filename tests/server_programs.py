@@ -79,6 +79,12 @@ def pooler():
     return Program("pgbouncer", path, "")
 
 
+def promtool():
+    """Return the path of Prometheus' checker; None if it is not installed."""
+    private = private_folder("prometheus") / "bin"
+    return shutil.which("promtool") or shutil.which("promtool", path=private)
+
+
 @dataclass(frozen=True)
 class Galera:
     """What makes a MariaDB part of a cluster: a library, and folders to look in besides."""

@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 import subprocess
 import sys
 
@@ -20,6 +19,7 @@ from tests.factories import JobFactory, make_worker
 from tests.helpers import failing
 from tests.processes import ROOT
 from tests.scheduling import a_schedule
+from tests.server_programs import promtool
 
 PAGE = (ROOT / "docs/monitoring.md").read_text()
 ALERTS = (ROOT / "docs/monitoring/alerts.yml").read_text()
@@ -97,7 +97,7 @@ def test_the_docs_name_the_metrics_that_exist(text):
     assert {*names.findall(ALERTS + DASHBOARD)} <= {*names.findall(text)}
 
 
-@pytest.mark.skipif(not shutil.which("promtool"), reason="No promtool here")
+@pytest.mark.skipif(not promtool(), reason="No promtool here; --matrix installs it")
 def test_promtool_takes_metrics_config_rules_and_queries(text, tmp_path):
     panels = json.loads(DASHBOARD.replace("$__rate_interval", "5m"))["panels"]
     rules = [
@@ -113,7 +113,7 @@ def test_promtool_takes_metrics_config_rules_and_queries(text, tmp_path):
     for name, content in files.items():
         (tmp_path / name).write_text(content)
     for check in ("metrics", "config prometheus.yml", "rules panels.yml"):
-        command = ["promtool", "check", *check.split()]
+        command = [promtool(), "check", *check.split()]
         subprocess.run(command, input=text, text=True, cwd=tmp_path, check=True)
 
 
