@@ -42,7 +42,7 @@ _KILLED = "killed by SIGKILL"
 
 
 class Kind(StrEnum):
-    """The kinds of events. docs/operations.md has a table of them, with their data."""
+    """The kinds of events. docs/troubleshooting.md has a table of them, with their data."""
 
     DISPATCHED = "dispatched"
     SUPPRESSED = "suppressed"

@@ -6,7 +6,7 @@ supervisor, SIGSTOP past the lease, connections cut or silently dead, the databa
 killed and started again, rows locked for longer than the lease. Then everybody is left alone
 until all jobs have ended, and every row is checked: nothing lost, one outcome for each job, no
 dedup id held twice, no more runs than recorded recoveries explain. Prints a row of the table
-in docs/reliability.md and exits with 1 if anything was wrong. --seed repeats the choices; what
+in docs/performance.md and exits with 1 if anything was wrong. --seed repeats the choices; what
 they meet is never quite the same.
 """
 

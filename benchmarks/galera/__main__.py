@@ -8,7 +8,7 @@ each, which makes the jobs of a schedule, too. Processes of workers are killed; 
 everybody is left alone until all jobs have ended, and every row is checked as
 `benchmarks.chaos` does. Besides:
 
-- no error but those that docs/reliability.md names was raised into a caller;
+- no error but those that docs/databases.md names was raised into a caller;
 - what a caller wrote in its transaction and the job that it dispatched are both there or neither;
 - no more jobs of a concurrency key ran at a time than may;
 - a job that follows a group started after the last of the group had ended;

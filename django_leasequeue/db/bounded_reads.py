@@ -310,7 +310,7 @@ def indexes_only(using: str) -> Iterator[None]:
 def keys_by_trigrams(rows: QuerySet[Any], word: str, most: int) -> list[int] | None:
     """Return the keys of rows that are filtered by `word`, through the project's search index.
 
-    None if there is no such index (see docs/operations.md), if the word has no trigram, or if
+    None if there is no such index (see docs/admin.md), if the word has no trigram, or if
     there are more than `most` rows.
     """
     connection = connections[rows.db]

@@ -34,7 +34,7 @@ _WIDE |= {"worker_ids"}
 
 
 class Kind(StrEnum):
-    """The causes there are. docs/operations.md has a table of them, with their data."""
+    """The causes there are. docs/troubleshooting.md has a table of them, with their data."""
 
     # The row
     GONE = "gone"

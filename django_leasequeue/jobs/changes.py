@@ -233,7 +233,7 @@ def release_columns(
 
     `death`: how the worker was lost, which is kept in the errors, and counted unless the job
     ends or starts a new round; None for a stop. `solo`: whether that worker ran nothing else;
-    only then is the loss held against the job, see docs/reliability.md. `why`: for a stop, a
+    only then is the loss held against the job, see docs/workers.md. `why`: for a stop, a
     word for the job's events, or None for no event. A dispatch that asked for another run
     comes before a cancel: its work must not be lost.
     """

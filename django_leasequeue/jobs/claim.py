@@ -9,7 +9,7 @@ under the write lock. That read brings all that a run needs. If candidates were 
 a lock, all workers would want the same rows.
 
 Jobs under which a worker was lost are claimed apart from all others, since they run solo: see
-docs/reliability.md.
+docs/workers.md.
 
 A claim skips a job that is due if
 

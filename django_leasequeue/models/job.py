@@ -358,7 +358,7 @@ class Job(models.Model):
         """Return everything that happened to it, in order of time, and what is to come.
 
         From its row as it is now, not from this instance; empty if it is gone. At most two
-        statements, and no lock. See docs/operations.md.
+        statements, and no lock. See docs/troubleshooting.md.
         """
         return history.read(self._rows(), self.pk)
 

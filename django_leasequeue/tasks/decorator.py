@@ -239,7 +239,7 @@ def task(
     `hooks.EndedRun`, plain or `async def`, or its dotted path.
 
     `redact`: what people may not see of its jobs: names of parameters, or a function of a name and
-    a value that returns what to show, see docs/operations.md.
+    a value that returns what to show, see docs/admin.md.
     `schedule`: when it runs by itself: `cron(...)` or `every(...)`, or a list of such.
 
     Raises TypeError or ValueError for an option that can't be used.

@@ -86,7 +86,7 @@ def test_search_by_argument(admin_client):
 
 @pytest.mark.skipif(connection.vendor != "postgresql", reason="an index of PostgreSQL")
 def test_the_documented_index_reaches_every_job(admin_client, monkeypatch):
-    [sql] = documents.blocks("sql", (ROOT / "docs/operations.md").read_text())
+    [sql] = documents.blocks("sql", (ROOT / "docs/admin.md").read_text())
     with connection.cursor() as cursor:
         cursor.execute("SELECT 1 FROM pg_available_extensions WHERE name = 'pg_trgm'")
         if cursor.fetchone() is None:

@@ -82,7 +82,7 @@ def test_queues_in_strict_order():
     [({"priority": 1}, {"priority": 0}), ({"queue": "a"}, {"queue": "b"})],
 )
 def test_161_the_order_is_strict(urgent, ordinary):
-    """As docs/queues.md says: what is ordinary waits as long as something urgent is due."""
+    """As docs/workers.md says: what is ordinary waits as long as something urgent is due."""
     waiting = JobFactory(**ordinary, run_at=soon(-1000))
     for _ in range(5):
         next_one = JobFactory(**urgent)

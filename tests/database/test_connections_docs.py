@@ -1,15 +1,19 @@
-"""The Python of docs/connections.md does what the text beside it says."""
+"""The Python of docs/databases.md does what the text beside it says."""
+
+from contextlib import closing
 
 import pytest
 from django.contrib.auth.models import User
 from django.db import router, transaction
+from django.db.utils import ConnectionHandler
 
 from django_leasequeue.models import Job
 from tests import documents, tasks
 from tests.processes import ROOT
 
-TEXT = (ROOT / "docs/connections.md").read_text()
-POOL, ROUTER, REGISTER = documents.blocks("python", TEXT)
+TEXT = (ROOT / "docs/databases.md").read_text()
+SQLITE, POOL, ROUTER = documents.blocks("python", TEXT)
+_, ON_COMMIT = documents.blocks("python", (ROOT / "docs/transactions.md").read_text())
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -20,6 +24,15 @@ def routed(settings):
     found = {}
     exec(ROUTER.replace('"jobs"', '"other"'), found)
     settings.DATABASE_ROUTERS = [found["JobsRouter"]()]
+
+
+def test_sqlite_options(tmp_path):
+    entry = {"ENGINE": "django.db.backends.sqlite3", "NAME": tmp_path / "db"}
+    exec(SQLITE, {"DATABASES": {"default": entry}})
+    connection = ConnectionHandler({"default": entry})["default"]
+    with closing(connection), connection.cursor() as cursor:
+        assert cursor.execute("PRAGMA journal_mode").fetchone() == ("wal",)
+        assert connection.transaction_mode == "IMMEDIATE"
 
 
 def test_the_pool_suits_the_threads():
@@ -48,12 +61,16 @@ def test_a_dispatch_is_in_no_transaction_of_another_database(routed):
 
 
 def test_dispatch_on_commit(routed):
-    found = {"User": User, "send_welcome": tasks.record_effect}
-    exec(REGISTER, found)
+    found = {
+        "User": User,
+        "transaction": transaction,
+        "send_welcome": tasks.record_effect,
+    }
+    exec(ON_COMMIT, found)
     with pytest.raises(ZeroDivisionError), transaction.atomic():
-        found["register"]("ann")
+        found["sign_up_then_dispatch"]("ann")
         raise ZeroDivisionError
     assert not Job.objects.exists()
-    found["register"]("ben")
+    found["sign_up_then_dispatch"]("ben")
     [job] = Job.objects.all()
     assert job.args == [User.objects.get().pk] and job._state.db == "other"

@@ -1,4 +1,4 @@
-"""The commands, tables and Python of operations.md and monitoring.md do what the texts say."""
+"""The commands, tables and Python of the pages for operators do what the texts say."""
 
 import json
 import logging
@@ -12,23 +12,26 @@ from unittest import mock
 import pytest
 from django.core.management import CommandError, call_command
 
-from django_leasequeue import history
+from django_leasequeue import every, history
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs import why
 from django_leasequeue.jobs.causes import Kind
 from django_leasequeue.management import job_changes, job_reports
 from django_leasequeue.management.commands import checkjobs
 from django_leasequeue.management.commands.jobs import VERBS
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import log
 from tests import documents, tasks
 from tests.factories import JobFactory, make_worker
 from tests.processes import ROOT
 
-TEXT = (ROOT / "docs/operations.md").read_text()
-[JOBS] = documents.blocks("console", TEXT)
-REDACT, WHY, TIMELINE = documents.blocks("python", TEXT)
+TEXT = (ROOT / "docs/troubleshooting.md").read_text()
+COMMANDS = (ROOT / "docs/commands.md").read_text()
+CLI = COMMANDS.partition("\n## jobs\n")[2].partition("\n## ")[0]
+[JOBS] = documents.blocks("console", CLI)
+[REDACT] = documents.blocks("python", (ROOT / "docs/admin.md").read_text())
+WHY, TIMELINE = documents.blocks("python", TEXT)
 MONITORING = (ROOT / "docs/monitoring.md").read_text()
 [CHECKS] = documents.blocks("console", MONITORING)
 URLS, TRACING, SENTRY, JSON_LOG, TERMINAL_LOG = documents.blocks("python", MONITORING)
@@ -59,12 +62,22 @@ def test_each_command_runs(capsys):
 
 
 def test_tables_of_verbs_and_exit_codes():
-    assert [row[0].strip("`") for row in documents.table("verb", TEXT)] == list(VERBS)
-    assert [row[0] for row in documents.table("exit code", TEXT)] == ["0", "1", "2"]
-    assert f"{job_changes.MOST:,} jobs a call" in TEXT.replace("\n", " ")
+    assert [row[0].strip("`") for row in documents.table("verb", CLI)] == list(VERBS)
+    assert [row[0] for row in documents.table("exit code", CLI)] == ["0", "1", "2"]
+    assert f"{job_changes.MOST:,} jobs a call" in CLI.replace("\n", " ")
     parser = ArgumentParser()
     job_reports.add_list_arguments(parser)
-    assert f"`--limit` ({parser.get_default('limit')})" in TEXT
+    assert f"`--limit` ({parser.get_default('limit')})" in CLI
+
+
+def test_a_restored_copy_has_nothing_left_to_run():
+    for trait in ({}, {"scheduled": True}, {"leased": True}):
+        JobFactory(**trait)
+    Schedule.objects.put("sum", tasks.add, every(minutes=1), args=[1, 2])
+    [code] = documents.blocks("python", (ROOT / "docs/deployment.md").read_text())
+    exec(code, {})
+    assert [job.status for job in Job.objects.all()] == ["cancelled"] * 3
+    assert Schedule.objects.get().paused_at is not None
 
 
 def test_redact(settings):
@@ -109,7 +122,7 @@ def test_why(capsys):
 
 
 def test_table_of_causes():
-    rows = documents.table("kind | it | data", TEXT)
+    rows = documents.table("kind | the job | data", TEXT)
     assert [row[0].strip("`") for row in rows] == [kind.value for kind in Kind]
     assert f"the first {why.MOST:,} are counted" in TEXT
 
@@ -117,10 +130,10 @@ def test_table_of_causes():
 def test_timeline(capsys):
     exec(TIMELINE, {"job": JobFactory(leased=True)})
     assert "Dispatched." in capsys.readouterr().out
-    rows = documents.table("event | it | data", TEXT)
+    rows = documents.table("event | the job | data", TEXT)
     told = [kind.strip("`") for row in rows for kind in row[0].split(", ")]
     assert sorted(told) == sorted(kind.value for kind in history.Kind)
-    assert f"the newest {history.MOST_STEPS} are told" in TEXT
+    assert f"the newest {history.MOST_STEPS} are listed" in TEXT
 
 
 @pytest.mark.django_db(databases=["default", "other"])

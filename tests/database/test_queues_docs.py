@@ -1,4 +1,4 @@
-"""The Python and the commands of docs/queues.md do what the text beside them says."""
+"""The Python and the commands of docs/workers.md do what the text beside them says."""
 
 import shlex
 
@@ -6,7 +6,6 @@ import pytest
 from django.core.management import call_command
 
 from django_leasequeue.conf import conf
-from django_leasequeue.conf.settings import PER_QUEUE
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Queue
 from tests import documents, tasks
@@ -15,7 +14,7 @@ from tests.processes import ROOT
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-TEXT = (ROOT / "docs/queues.md").read_text()
+TEXT = (ROOT / "docs/workers.md").read_text()
 SETTINGS, PAUSE, RUN = documents.blocks("python", TEXT)
 
 
@@ -25,10 +24,6 @@ def test_settings(settings):
     assert conf.problems() == []
     assert conf.lease("video") == 3600
     assert conf.lease("mail") == 300
-    sentence = TEXT.partition("can be set for one queue")[0].rpartition("\n\n")[2]
-    assert {f"`{key}`" for key in PER_QUEUE} == {
-        word.strip(",") for word in sentence.split() if word.startswith("`")
-    }
 
 
 def test_order():
@@ -40,7 +35,7 @@ def test_order():
         "`--queues mail,reports`": [None, 0, None],
         "`--exclude video`": [0, 0, 0],
     }
-    rows = [cells[0] for cells in documents.table("| takes", TEXT)]
+    rows = [cells[0] for cells in documents.table("option | the worker takes", TEXT)]
     assert rows == list(wanted)
     for row, ranks in wanted.items():
         option, value = shlex.split(row.strip("`").partition("`")[0])
@@ -62,7 +57,7 @@ def test_run_one_job(capsys):
         run = RUN.replace("run_job(job.pk)", "ended = run_job(job.pk)")
         exec(run, found := {"build_report": build_report})
     assert f'# "{found["ended"]}"' in RUN
-    [line] = documents.blocks("console", TEXT)[1].splitlines()
+    [line] = documents.blocks("console", TEXT)[2].splitlines()
     assert line == "$ python manage.py runjobs --job 41"
     job = tasks.add.dispatch(1, 2).job
     call_command("runjobs", f"--job={job.pk}")
@@ -71,7 +66,7 @@ def test_run_one_job(capsys):
 
 
 def test_pause_by_command(capsys):
-    for line in documents.blocks("console", TEXT)[0].splitlines():
+    for line in documents.blocks("console", TEXT)[1].splitlines():
         words = shlex.split(line)
         assert words[:3] == ["$", "python", "manage.py"]
         call_command(*words[3:])

@@ -28,11 +28,11 @@ from tests.tasks import add
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
 
 ADD = "tests.tasks.add"
-# The names that each cause's data may have, as docs/operations.md tells them.
+# The names that each cause's data may have, as docs/troubleshooting.md tells them.
 DATA = {
     kind.strip("`"): set(re.findall(r"`(\w+)`", names))
     for kind, _, names in documents.table(
-        "kind | it | data", (ROOT / "docs/operations.md").read_text()
+        "kind | the job | data", (ROOT / "docs/troubleshooting.md").read_text()
     )
 }
 DATA["lease_past"] = DATA["running"]

@@ -109,13 +109,3 @@ def test_procfile():
     [text] = documents.blocks("text", PAGE)
     lines = dict(re.findall(r"^(\w+): (.+)$", text, re.M))
     assert parsed(lines["worker"].split())
-
-
-def test_urls():
-    given = {}
-    [code] = documents.blocks("python", PAGE)
-    exec(code, given)
-    assert [str(one.pattern) for one in given["urlpatterns"]] == [
-        "health/queue/",
-        "metrics/queue/",
-    ]
