@@ -16,9 +16,9 @@ from django_leasequeue.exceptions import LeaseQueueError
 class Exponential:
     """Wait `base`, then `factor` times as long after each further attempt, up to `max`.
 
-    `base`, `max`: seconds or a timedelta. `jitter`: the share, 0 to 1, of each wait
-    that is left to chance; it only shortens, so no wait is above `max`, and jobs that
-    have reached `max` are still spread out.
+    `base`, `max`: seconds or a timedelta. `jitter`: the fraction of each wait, 0 to 1, that is
+    random. Jitter only shortens a wait, so none exceeds `max`, and jobs that have reached `max`
+    are still spread out.
     """
 
     base: Duration = 1
@@ -46,8 +46,8 @@ class Exponential:
 class Linear:
     """Wait `base`, then `step` longer after each further attempt, up to `max`.
 
-    `base`, `step`, `max`: seconds or a timedelta; `step` None is the same as `base`.
-    `jitter`: as in Exponential.
+    `base`, `step`, `max`: seconds or a timedelta; `step` defaults to `base`. `jitter`: as in
+    Exponential.
     """
 
     base: Duration
@@ -72,7 +72,7 @@ class Linear:
 class Fixed:
     """Wait `delay` (seconds or a timedelta) after each attempt; 0 runs again at once.
 
-    `jitter`: as in Exponential, but none unless asked for.
+    `jitter`: as in Exponential, but off by default.
     """
 
     delay: Duration
@@ -92,12 +92,13 @@ Backoff = Exponential | Linear | Fixed | Callable[[int], Duration]
 
 
 class BrokenBackoff(LeaseQueueError):
-    """A task's backoff raised, or returned something that is no duration."""
+    """A task's backoff raised, or returned something that is not a duration."""
 
     def __init__(self, backoff: Any, attempt: Any, why: str) -> None:
         self.backoff, self.attempt, self.why = backoff, attempt, why
         super().__init__(
-            f"The backoff {_name(backoff)} gave no wait after attempt {attempt}: {why}"
+            f"The backoff {_name(backoff)} returned no valid delay after attempt {attempt}: "
+            f"{why}"
         )
 
 
@@ -136,7 +137,7 @@ def delay_after(backoff: Backoff, attempt: int) -> timedelta:
 def problem_with(backoff: object) -> str | None:
     """Return why this can't serve as a backoff, as a sentence's end; None if it can."""
     if isinstance(backoff, type):
-        return f"is the class {backoff.__name__}, not one of its objects: call it"
+        return f"is the class {backoff.__name__}, not an instance: call it"
     if not callable(backoff):
         kind = type(backoff).__name__
         return f"must be Exponential, Linear, Fixed or a callable, not {kind}"

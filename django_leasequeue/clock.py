@@ -85,7 +85,9 @@ def check_time_limit(option: str, value: Duration | None) -> float | None:
         return None
     limit = seconds(value, what=option)
     if limit == 0:
-        raise ValueError(f"{option} must be more than 0 seconds; None is no limit.")
+        raise ValueError(
+            f"{option} must be more than 0 seconds; use None for no limit."
+        )
     return limit
 
 

@@ -26,27 +26,24 @@ LARGEST = 2_147_483_647
 
 @dataclass(frozen=True, slots=True)
 class Dedup:
-    """An id that one job holds at a time; with `ttl` alone for that window and no longer.
+    """A dedup id, which only one job holds at a time, and the rules for duplicate dispatches.
 
-    Then the id is free at the end of the window even if its job is still pending or runs, and
-    two jobs of one id exist side by side.
+    - `id`: 1 to 510 characters, compared exactly.
+    - `ttl`: a positive number of seconds or a timedelta. The job holds the id for this window
+      after its dispatch, by the database's clock. Without `until`, the id is then free even if
+      the job is still pending or running, so two jobs with the same id can exist.
+    - `until`: "finished" (the default without `ttl`) holds the id until the job succeeds, fails
+      permanently or is cancelled. "removed" holds it as long as the job's row exists. With
+      `ttl`, the job holds the id until both have passed.
+    - `extend`: a duplicate dispatch restarts the holder's window, keeping its length.
+    - `replace`: a duplicate dispatch replaces a pending holder's arguments, but not its due
+      time.
+    - `postpone`: with `replace`, the holder also gets the duplicate's due time: its `delay` or
+      `run_at`, or else now.
+    - `rerun`: a duplicate dispatch makes a running holder run once more after it finishes. With
+      `replace`, that run gets the newest arguments.
 
-    `id`: 1 to 510 characters, compared exactly.
-    `ttl`: seconds or a timedelta, more than 0; the job holds the id for that long from its
-    dispatch, by the database's clock.
-    `until`: "finished" (default without `ttl`), the job holds the id until it has succeeded,
-    failed for good or been cancelled; "removed", as long as its row exists. With `ttl`, until
-    both are over.
-    `extend`: a dispatch that finds a holder with a window starts the window anew, at its
-    present length.
-    `replace`: a dispatch that finds a pending holder puts its own arguments in place of the
-    holder's, and leaves its time alone.
-    `postpone`: with `replace`, the holder also gets the time of the dispatch that replaces
-    it: its `delay` or `run_at`, else now.
-    `rerun`: a dispatch that finds a running holder makes it run once more when it ends, with
-    the newest arguments if also `replace`.
-
-    Raises ValueError or TypeError for anything else.
+    Raises ValueError or TypeError for invalid values.
     """
 
     id: str
@@ -70,11 +67,14 @@ class Dedup:
                 "extend needs a ttl: without one there is no window to extend."
             )
         if self.postpone and not self.replace:
-            raise ValueError("postpone goes with replace: it moves what is replaced.")
+            raise ValueError(
+                "postpone needs replace=True: it reschedules the job whose arguments are "
+                "replaced."
+            )
 
     @property
     def window(self) -> timedelta | None:
-        """How long the job holds the id whatever becomes of it; None without a window."""
+        """How long the job holds the id regardless of its status; None without a window."""
         if self.ttl is None:
             return None
         return timedelta(seconds=seconds(self.ttl, what="ttl"))
@@ -173,11 +173,13 @@ def check_queue(name: str) -> str:
     """
     check_text("name of a queue", name, LONGEST_QUEUE)
     if name == "*":
-        raise ValueError("'*' is no queue: to a worker it stands for all queues.")
+        raise ValueError(
+            "'*' is not a valid queue name: workers read it as all queues."
+        )
     if "," in name or name != name.strip():
         raise ValueError(
-            f"The name of a queue can't be {name!r}: `runjobs --queues` takes names that are "
-            "separated by commas, without white space at their ends."
+            f"The name of a queue can't be {name!r}: `runjobs --queues` splits names at commas "
+            "and strips the white space around them."
         )
     return name
 
@@ -194,15 +196,15 @@ def check_text(what: str, value: Any, longest: int) -> str:
         raise ValueError(f"The {what} must not be empty.")
     if len(value) > longest:
         raise ValueError(
-            f"The {what} has {len(value)} characters; at most {longest} are allowed. "
-            "A hash of the long part keeps it short."
+            f"The {what} has {len(value)} characters; at most {longest} are allowed. Shorten "
+            "it, for example with a hash."
         )
     if "\x00" in value:
         raise ValueError(
-            f"The {what} {value!r} holds a NUL, which PostgreSQL can't store."
+            f"The {what} {value!r} contains a NUL, which PostgreSQL can't store."
         )
     if any("\ud800" <= character <= "\udfff" for character in value):
         raise ValueError(
-            f"The {what} {value!r} holds half of a surrogate pair, not a character."
+            f"The {what} {value!r} contains an unpaired surrogate, which is not valid Unicode."
         )
     return value

@@ -1,4 +1,4 @@
-"""Every error of this package, each with its facts as attributes."""
+"""The package's exceptions. Each exposes its details as attributes."""
 
 from typing import Any
 
@@ -77,7 +77,7 @@ class DispatchConflict(LeaseQueueError):
 
 
 class JobNotRunnable(LeaseQueueError):
-    """The one job that was to be run can't be run now; nothing has changed."""
+    """The requested job can't run now. Nothing was changed."""
 
     def __init__(self, job_id: int, why: str) -> None:
         self.job_id, self.why = job_id, why
@@ -89,15 +89,15 @@ class RetryRefused(LeaseQueueError):
 
     def __init__(self, job_id: int, why: str, holder_id: Any = None) -> None:
         self.job_id, self.why, self.holder_id = job_id, why, holder_id
-        super().__init__(f"Job {job_id} was not retried and is as it was: {why}.")
+        super().__init__(f"Job {job_id} was not retried and is unchanged: {why}.")
 
 
 class NoResult(LeaseQueueError):
-    """Base of what a wait raises for a job that will have no result."""
+    """Base class of the errors raised when an awaited job will have no result."""
 
 
 class JobFailed(NoResult):
-    """The awaited job has failed for good. The facts are those of its newest error.
+    """The awaited job has failed permanently. The attributes describe its latest error.
 
     `exception_class`: its dotted name. `reason`: its message. `traceback`: as text.
     """
@@ -112,10 +112,10 @@ class JobFailed(NoResult):
 
 
 class JobWasCancelled(NoResult):
-    """The awaited job was cancelled. Not JobCancelled, which would cancel the job that waits.
+    """The awaited job was cancelled. Unlike JobCancelled, this does not cancel the waiting job.
 
-    `reason`: what its own task said if that has cancelled it, "expired" if it expired, which job
-    before it did not succeed if it is a follower, else "".
+    `reason` is the task's message if the job cancelled itself, or "expired" if it expired. For
+    a follower, it names the predecessor that did not succeed. Otherwise it is "".
     """
 
     def __init__(self, job_id: int, reason: str = "") -> None:
@@ -132,12 +132,16 @@ class JobGone(NoResult):
         self.job_id = job_id
         super().__init__(
             f"Job {job_id} is not in the table: it was removed, or its dispatch was rolled "
-            "back. Where RETENTION is 0 a job is removed with its result as it ends."
+            "back. If RETENTION is 0, a job and its result are removed as soon as the job "
+            "finishes."
         )
 
 
 class WaitTimeout(LeaseQueueError, TimeoutError):
-    """The time to wait is over; the jobs go on. `waiting_for`: which jobs; `timeout`: seconds."""
+    """The wait timed out; the jobs are unaffected.
+
+    `waiting_for` describes the jobs. `timeout` is in seconds.
+    """
 
     def __init__(self, waiting_for: Any, timeout: float | None) -> None:
         self.waiting_for, self.timeout = waiting_for, timeout
@@ -145,16 +149,16 @@ class WaitTimeout(LeaseQueueError, TimeoutError):
 
 
 class WaitInTransaction(LeaseQueueError):
-    """A wait was refused in a transaction: it might never end, and keep its locks meanwhile."""
+    """The caller tried to wait inside a transaction, which could block forever, holding locks."""
 
     def __init__(self, database: str) -> None:
         self.database = database
         super().__init__(
-            f"This would wait inside a transaction on {database!r}. A job that was dispatched "
-            "in it can't run before the commit, and what happens to others may not be seen. "
-            "Wait after the commit, outside of atomic() and ATOMIC_REQUESTS. In a "
-            "TestCase, let run_jobs() of django_leasequeue.testing run the job first, and "
-            "read its result from the row."
+            f"Can't wait for jobs inside a transaction on {database!r}. A job that was "
+            "dispatched in it can't run before the commit, and changes to other jobs may not "
+            "be visible. Wait after the commit, outside of atomic() and ATOMIC_REQUESTS. In a "
+            "TestCase, let run_jobs() of django_leasequeue.testing run the job first, and read "
+            "its result from the row."
         )
 
 
@@ -173,9 +177,9 @@ class JobRunAborted(LeaseQueueError):
 
 
 class JobCancelled(LeaseQueueError):
-    """Raised inside a task by `context.check()`: a cancel of the job was asked for.
+    """Raised inside a task by `context.check()`: cancellation was requested.
 
-    Let it pass, or clean up and raise it again: then the job ends as cancelled.
+    Let it propagate, or clean up and raise it again: then the job ends as cancelled.
     """
 
     def __init__(self, job_id: int) -> None:
@@ -186,9 +190,9 @@ class JobCancelled(LeaseQueueError):
 class JobTimeout(LeaseQueueError):
     """Raised inside a task, at any line, once its run has taken longer than its `timeout`.
 
-    Clean up and let it pass: the run counts as timed out, whatever the task does after that.
-    `timeout`: seconds, None in the task itself. `killed_after`: the seconds after which the
-    run's process was killed because the task went on; None if it was not.
+    Clean up and let it propagate: the run counts as timed out, whatever the task does after
+    that. `timeout`: seconds, None in the task itself. `killed_after`: the seconds after which
+    the run's process was killed because the task kept running; None if it was not.
     """
 
     def __init__(self, timeout: float | None = None, killed_after: Any = None) -> None:
@@ -204,8 +208,8 @@ class JobTimeout(LeaseQueueError):
 class StepRefused(LeaseQueueError):
     """Raised by `context.step()` for a step that can't be recorded here, before it runs.
 
-    That is so if this run has used the name already, if the task is atomic or a transaction is
-    open, or if the process is a fork of the worker's.
+    This happens if this run has used the name already, if the task is atomic or a transaction
+    is open, or if the process is a fork of the worker's.
     """
 
     def __init__(self, job_id: int, name: str, why: str) -> None:

@@ -79,8 +79,8 @@ def _in_utc(value: datetime) -> datetime:
     if timezone.is_naive(value):
         if settings.USE_TZ:
             raise ValueError(
-                f"{value!r} has no time zone, so it could be any of several instants. Pass an "
-                "aware datetime, such as django.utils.timezone.now() makes."
+                f"{value!r} has no time zone, so it is ambiguous. Pass an aware datetime, such "
+                "as django.utils.timezone.now()."
             )
         value = timezone.make_aware(value, timezone.get_default_timezone())
     return value.astimezone(UTC)

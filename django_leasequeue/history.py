@@ -1,8 +1,6 @@
-"""The timeline of a job: everything that its row and its steps tell, in order of time.
+"""The timeline of a job: the events recorded in its row and steps, in chronological order.
 
-read() reads the job and its steps, timeline() puts the events in order, and the functions after
-them make the events of one kind each. A row does not keep everything: where something is
-missing, an event says so.
+A row does not keep every detail. Where something is missing, an event says so.
 """
 
 import json
@@ -42,7 +40,7 @@ _KILLED = "killed by SIGKILL"
 
 
 class Kind(StrEnum):
-    """The kinds of events. docs/troubleshooting.md has a table of them, with their data."""
+    """The kinds of events in a job's timeline."""
 
     DISPATCHED = "dispatched"
     SUPPRESSED = "suppressed"
@@ -93,7 +91,7 @@ class Event:
         return self.words
 
     def as_dict(self) -> dict[str, Any]:
-        """Return it as JSON values, times as ISO 8601."""
+        """Return a JSON-serializable dict, with times in ISO 8601."""
         return {
             "at": None if self.at is None else self.at.isoformat(),
             "kind": self.kind.value,

@@ -1,4 +1,4 @@
-"""Callbacks: functions of the project that are called after its jobs' runs, and what they get."""
+"""Callbacks that a worker calls after a run, and the argument that they receive."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -19,7 +19,7 @@ CALLBACKS = ("on_success", "on_failure", "on_retry")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EndedRun:
-    """A run whose outcome is stored: what `on_success`, `on_failure` and `on_retry` get."""
+    """A finished, stored run: the argument of `on_success`, `on_failure` and `on_retry`."""
 
     job_id: int
     task: str
@@ -62,8 +62,8 @@ def check_callback(what: str, callback: Any) -> None:
         pass  # some functions that are written in C have no signature
     except TypeError as error:
         raise TypeError(
-            f"{what} is called with one argument, the EndedRun. {callback!r} can't be: "
-            f"{error}."
+            f"{what} is called with one argument, the EndedRun. {callback!r} does not accept "
+            f"that: {error}."
         ) from None
 
 

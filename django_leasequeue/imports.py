@@ -82,6 +82,6 @@ def without_exit(module: str) -> Iterator[None]:
         raise
     except SystemExit as error:
         raise ImportError(
-            f"{module} calls sys.exit({error.code!r}) at its import, as only a program may.",
+            f"{module} calls sys.exit({error.code!r}) when it is imported.",
             name=module,
         ) from error

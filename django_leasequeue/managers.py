@@ -115,7 +115,7 @@ class VerbQuerySet(models.QuerySet[Row]):
         """Return the whole table's rows, where they are written."""
         if self.query.where or self.query.is_sliced:
             raise TypeError(
-                "This verb is for the whole table and would ignore the filter. Call it on "
+                "This method acts on the whole table and would ignore the filter. Call it on "
                 f"{self.model.__name__}.objects or {self.model.__name__}.objects.using(alias)."
             )
         # It reads where it writes: a replica may not have the row yet.
@@ -164,24 +164,31 @@ class JobQuerySet(VerbQuerySet["Job"]):
     ) -> Dispatch:
         """Store a job, or find the one that holds its dedup id, in the caller's transaction.
 
-        `task`: a task, or its registered name. `args`, `kwargs`: JSON values that fit the
-        function. `queue`, `priority` (-100 to 100, larger first), `max_attempts` (runs in
-        all): the task's own unless given. `delay`: seconds or a timedelta from now, by the
-        database's clock; or `run_at`: an aware datetime. `group`: a label. `meta`: a dict of
-        the caller's own. `dedup`: an id or a Dedup. `after_group`: the job starts once no job
-        of this group waits or runs. `concurrency`: a key, of which one job runs at a time, or
-        a Concurrency; `rate`: a Rate; each may be a list, and replaces the task's own.
+        - `task`: a task or its registered name.
+        - `args`, `kwargs`: JSON values that match the function's signature.
+        - `queue`, `priority` (-100 to 100, larger first), `max_attempts` (including the first
+          run): override the task's options.
+        - `delay`: seconds or a timedelta from now, by the database's clock. Alternatively, pass
+          an aware datetime as `run_at`.
+        - `group`: a label for related jobs.
+        - `meta`: a dict for your own data.
+        - `dedup`: an id or a Dedup.
+        - `concurrency`: a key (one job at a time), a Concurrency, or a list. Replaces the
+          task's.
+        - `rate`: a Rate or a list. Replaces the task's.
+        - `timeout`: how long a run may take, in seconds or as a timedelta. Defaults to the
+          task's; None disables it.
+        - `expires`: seconds or a timedelta from now, or an aware datetime. A job that has not
+          started by then is cancelled. Defaults to the task's; None disables it.
+        - `after`: a job, a Group, or a list of these. The new job starts once they have
+          succeeded. If one does not succeed, the new job is cancelled, unless `even_if_failed`
+          is set.
+        - `after_group`: the job starts once no job in this group is pending or running.
 
-        `timeout`: seconds or a timedelta that a run may take. `expires`: seconds or a timedelta
-        from now, or an aware datetime; a job that has not started by then is cancelled. Both are
-        the task's if left out, and None switches them off.
-
-        `after`: a job, a Group, or a list of these. The job starts once they have succeeded. If one
-        has not, it is cancelled, unless `even_if_failed`. Raises JobGone if one has no row.
-
-        Returns (job, outcome). Raises TypeError or ValueError for arguments that don't fit,
-        UnknownTask, UndiscoverableTask, DedupConflict if another task's job holds the id,
-        DispatchConflict if the caller's transaction can't see who holds it.
+        Returns (job, outcome). Raises TypeError or ValueError for invalid arguments, and
+        UnknownTask or UndiscoverableTask if workers could not find the task. Raises JobGone if
+        a job in `after` does not exist, DedupConflict if another task's job holds the dedup id,
+        and DispatchConflict if the id's holder can't be determined.
         """
         spec = JobSpec(
             task,
@@ -236,7 +243,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
     def dispatch_many(self, specs: Iterable[JobSpec]) -> list[Dispatch]:
         """Store many jobs in one transaction: all of them, or none if anything is raised.
 
-        `specs`: JobSpec objects, or what `task.spec(...)` makes. Returns one Dispatch a spec,
+        `specs`: JobSpec objects, as created by `task.spec(...)`. Returns one Dispatch per spec,
         in order. Raises what dispatch() raises, naming the spec, before anything is written.
         """
         listed, prepared, batch = [], [], Batch()
@@ -269,10 +276,10 @@ class JobQuerySet(VerbQuerySet["Job"]):
 
     @queryset_only
     def cancel(self) -> CancelResult:
-        """Cancel these jobs: pending ones at once, running ones as soon as they look.
+        """Cancel these jobs: pending ones immediately, running ones when their task checks.
 
-        Returns a jobs.cancel.CancelResult: which were cancelled, asked to end, locked by
-        another transaction, or had ended before. Only on a queryset.
+        Returns a CancelResult that lists which jobs were cancelled, asked to stop, locked by
+        another transaction, or already finished. Available only on a queryset.
         """
         rows, ids = self._chosen()
         done = jobs.cancel.cancel(rows, ids)
@@ -288,15 +295,15 @@ class JobQuerySet(VerbQuerySet["Job"]):
 
     @queryset_only
     def retry(self) -> RetryResult:
-        """Run those of these jobs that have finished again: each in a new round, due now.
+        """Run the finished jobs in this queryset again, each in a new round that is due now.
 
-        Attempts, steps, result and progress start anew, the errors stay. Returns a
-        jobs.retry.RetryResult: which were retried, and which not, and why. A job whose
-        dedup id another job holds by now stays as it is. Only on a queryset.
+        Attempts, steps, result and progress are reset; errors are kept. A job is skipped if
+        another job now holds its dedup id. Returns a RetryResult that lists the retried jobs,
+        and the skipped ones by reason. Available only on a queryset.
 
-        At most 500 jobs in a transaction, or all in the caller's: then their rows stay
-        locked until that ends, and a rollback undoes the retry. Raises the database's error
-        if passing trouble does not pass within 10 s.
+        Commits in batches of at most 500 jobs. Inside the caller's transaction, all rows stay
+        locked until it ends, and a rollback undoes the retry. A transient database error is
+        raised if it lasts longer than 10 s.
         """
         rows, ids = self._chosen_after_expiry()
         followers: set[int] = set()
@@ -313,11 +320,10 @@ class JobQuerySet(VerbQuerySet["Job"]):
 
     @queryset_only
     def run_now(self) -> RunNowResult:
-        """Make due now those of these jobs that wait for their time or their next attempt.
+        """Make the delayed jobs and waiting retries in this queryset due now.
 
-        Returns a jobs.retry.RunNowResult: which were made due, and which not, and why.
-        All else that holds a job back still does: a pause of its queue, other jobs of its
-        concurrency key, a group. Only on a queryset.
+        Paused queues, concurrency limits and groups still apply. Returns a RunNowResult that
+        lists the jobs made due, and the skipped ones by reason. Available only on a queryset.
         """
         rows, ids = self._chosen_after_expiry()
         done = jobs.retry.run_now(rows, ids)
@@ -341,15 +347,16 @@ class JobQuerySet(VerbQuerySet["Job"]):
         kwargs: Mapping[str, Any] | None = None,
         max_attempts: int | None = None,
     ) -> ChangeResult:
-        """Change what those of these jobs are that wait; what is not named stays.
+        """Change the pending jobs in this queryset. Options that you omit are kept.
 
-        Each is as for dispatch(): `delay` counts from now, and 0 makes due what is not. `args`
-        and `kwargs` are the new arguments together: of these, the one that is not named is empty.
-        For a job that has recorded steps they start a new round. A job whose dedup id another job
-        has in the new `queue` stays as it is.
+        The options are those of dispatch(). `delay` counts from now, so 0 makes a job due.
+        `args` and `kwargs` replace all arguments together: if you pass only one, the other
+        becomes empty. New arguments start a new round for a job with recorded steps. A job is
+        skipped if another job holds its dedup id in the new `queue`.
 
-        Returns a jobs.change.ChangeResult: which were changed, and which not, and why. Raises
-        what dispatch() raises, before anything is written. Only on a queryset.
+        Returns a ChangeResult that lists the changed jobs, and the skipped ones by reason.
+        Raises the same errors as dispatch(), before anything is written. Available only on a
+        queryset.
         """
         wanted = jobs.change.Wanted(
             priority=priority,
@@ -374,17 +381,18 @@ class JobQuerySet(VerbQuerySet["Job"]):
     def force_release(
         self, claims: Mapping[int, int] | None = None
     ) -> lease.ReleaseResult:
-        """Take the running ones of these jobs from their workers: they are pending and due.
+        """Take the running jobs in this queryset from their workers and make them due again.
 
-        For a worker that hangs. It can write nothing any more, and learns of it from its next
-        renewal, after a third of the lease at the most; until then the job may run twice at
-        the same time. Neither an attempt nor a recovery is counted.
+        Use this when a worker hangs. The worker can no longer update the job, and finds out at
+        its next renewal, within a third of the lease. Until then the job may run twice at once.
+        The release counts as neither an attempt nor a recovery.
 
-        `claims`: by id, `Job.claims` as the caller saw it. A job that was claimed since then
-        stays with its present worker; of a job that is not in it, any run is meant.
+        `claims` maps job ids to the `Job.claims` values that the caller saw. A job that was
+        claimed again since then stays with its worker. Jobs not in `claims` are released
+        regardless.
 
-        Returns a jobs.lease.ReleaseResult: which were released, which were
-        cancelled because that had been asked for, and which not, and why. Only on a queryset.
+        Returns a ReleaseResult that lists the released jobs, those cancelled because of an
+        earlier request, and the skipped ones by reason. Available only on a queryset.
         """
         rows, ids = self._chosen()
         done = lease.force_release(rows, ids, claims)
@@ -402,12 +410,12 @@ class JobQuerySet(VerbQuerySet["Job"]):
 
     @queryset_only
     def remove(self) -> RemoveResult:
-        """Remove the rows of those of these jobs that wait or have ended, with their steps.
+        """Delete the pending and finished jobs in this queryset, with their steps.
 
-        Django's delete() removes any row. This keeps a job that runs, and one whose dedup
-        window lasts; one that is being claimed stays, or is removed and never run. Returns
-        a jobs.remove.RemoveResult: which were removed, and which not, and why. Only on a
-        queryset.
+        Unlike delete(), this keeps running jobs and jobs whose dedup window is still open. A
+        job that a worker is claiming is either kept, or deleted without running. Returns a
+        RemoveResult that lists the removed jobs, and the skipped ones by reason. Available only
+        on a queryset.
         """
         rows, ids = self._chosen()
         done = jobs.remove.remove(rows, ids)
@@ -538,12 +546,12 @@ class JobQuerySet(VerbQuerySet["Job"]):
         dry_run: bool = False,
         after_step: Callable[[], bool] | None = None,
     ) -> Counter[str]:
-        """Remove finished jobs that the rules of retention keep no longer.
+        """Remove finished jobs that are past their retention.
 
-        `queue`: only jobs of this one. `dry_run`: only count them. `after_step`: called after
+        `queue`: only jobs in this queue. `dry_run`: only count them. `after_step`: called after
         each transaction, which removes a few hundred rows; if it returns False, no more are
-        removed. Returns a Counter by status. The tasks have to be imported, or their own
-        rules are not known.
+        removed. Returns a Counter by status. A task's own retention applies only if the task
+        has been imported.
         """
         return jobs.remove.prune(self._rows(), queue, dry_run, after_step)
 
@@ -558,15 +566,15 @@ class JobQuerySet(VerbQuerySet["Job"]):
         return self.pending().filter(run_at__lte=db.DatabaseNow())
 
     def running(self) -> Self:
-        """Jobs held by a worker, whether its lease still lasts or not."""
+        """Jobs held by a worker, whether or not the lease has expired."""
         return self.filter(status=Status.RUNNING)
 
     def expired(self) -> Self:
-        """Running jobs whose lease is past: the next claim takes them."""
+        """Running jobs whose lease has expired: the next claim takes them."""
         return self.running().filter(processing_until__lte=db.DatabaseNow())
 
     def finished(self) -> Self:
-        """Jobs that have succeeded, failed for good or been cancelled."""
+        """Jobs that have succeeded, failed permanently or been cancelled."""
         return self.filter(status__in=sorted(FINAL))
 
     def group(self, label: str) -> Self:
@@ -574,14 +582,14 @@ class JobQuerySet(VerbQuerySet["Job"]):
         return self.filter(group=label)
 
     def of_task(self, task: TaskLike) -> Self:
-        """Jobs of a task, under whatever names it has had. `task`: it, or one of its names."""
+        """Jobs of a task, including its aliases. `task`: the task or one of its names."""
         options = registry.resolve(task)
         return self.filter(task__in=[options.name, *options.aliases])
 
     # --- Questions
 
     def counts(self) -> dict[Status, int]:
-        """Return how many of these jobs are in each status, by status, 0 included."""
+        """Return the number of jobs in each status, including statuses with none."""
         self._refuse_combined()
         if self.query.is_sliced:
             numbers = Counter(status for _, status in self.values_list("pk", "status"))
@@ -592,26 +600,28 @@ class JobQuerySet(VerbQuerySet["Job"]):
 
     @queryset_only
     def wait(self, timeout: Duration | None = None) -> dict[Status, int]:
-        """Wait until none of these jobs waits or runs, and return their counts().
+        """Wait until all these jobs have finished, and return their counts().
 
-        `timeout`: seconds or a timedelta; None waits for ever. The query is run again at each
-        look, so jobs that are added meanwhile are waited for; filter by what doesn't change,
-        such as the group. Raises WaitTimeout, and WaitInTransaction unless all have ended already.
+        `timeout`: seconds or a timedelta; None waits for ever. The query runs again on each
+        poll, so jobs that are added meanwhile are waited for too. Filter by a value that
+        doesn't change, such as the group. Raises WaitTimeout, and WaitInTransaction unless all
+        have ended already.
         """
         wait = self._wait(timeout)
         return self._waited(wait, wait.sync())
 
     @queryset_only
     async def await_all(self, timeout: Duration | None = None) -> dict[Status, int]:
-        """See wait(). The event loop goes on meanwhile."""
+        """Async version of wait(). It does not block the event loop."""
         wait = self._wait(timeout)
         return await sync_to_async(self._waited)(wait, await wait.on_loop())
 
     def why(self, pk: int) -> list[causes.Cause]:
-        """Return why the job of this id is not running, or what it does instead.
+        """Explain why the job with this id is not running, or what it is doing.
 
-        At least one Cause, with a `kind`, a `sentence` and `data`; what holds it back now
-        comes first. A job that does not exist has a Cause too. A few statements, and no lock.
+        Returns at least one Cause, even if the job does not exist. Each has a `kind`, a
+        `sentence` and `data`. The current obstacle comes first. Runs a few queries and takes no
+        lock.
         """
         rows = self._rows()
         with db.saying_what_to_migrate(rows):
@@ -649,8 +659,9 @@ class JobQuerySet(VerbQuerySet["Job"]):
     def _refuse_combined(self) -> None:
         if self.query.combinator:
             raise TypeError(
-                f"This can't be asked of a queryset made by {self.query.combinator}(). Make "
-                "it with filter() and |, & or ~Q, or choose the jobs by pk__in=[...]."
+                f"This method does not support a queryset made by {self.query.combinator}(). "
+                "Build the queryset with filter() and |, & or ~Q, or choose the jobs by "
+                "pk__in=[...]."
             )
 
 

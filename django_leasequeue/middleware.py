@@ -11,8 +11,9 @@ from django_leasequeue.tasks import job_spec
 class DispatchedByMiddleware:
     """Record a request's method, path and user in the jobs that it dispatches: `job.dispatched_by`.
 
-    Put it after AuthenticationMiddleware. The user is recorded if the view, or a middleware
-    before it, has read request.user: to do so for a dispatch would cost a query.
+    Put it after AuthenticationMiddleware. The user is recorded only if the view, or a
+    middleware before it, has read request.user, because loading the user would cost an extra
+    query.
     """
 
     sync_capable = async_capable = True

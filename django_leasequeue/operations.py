@@ -54,7 +54,8 @@ class LatestKeepsDedupId(_OfJobs):
     migration is run again. It reads the table once, in the database, and keeps 8 bytes for
     each id that is lost.
 
-    `model`: the job model, as "app_label.name". There is no way back, and none is needed.
+    `model`: the job model, as "app_label.name". Reversing the migration does not restore the
+    ids.
     """
 
     reduces_to_sql = False

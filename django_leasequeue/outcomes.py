@@ -1,4 +1,4 @@
-"""What a run yields: a value that says how it ended. `jobs.settle` writes it."""
+"""The outcomes of a run: values that say how it ended. `jobs.settle` stores them."""
 
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -14,7 +14,7 @@ class Succeeded:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The job has failed for good. `error`: an entry for the job's list of errors."""
+    """The job has failed permanently. `error`: an entry for the job's list of errors."""
 
     error: dict[str, Any]
     # False where no run took place: the job was given up before its task was called.
@@ -44,10 +44,10 @@ class Snoozed:
 
 @dataclass(frozen=True, slots=True)
 class Cancelled:
-    """The run stopped because the job was to be cancelled.
+    """The run stopped because the job was cancelled.
 
-    `reason`: what its own task said when it cancelled the job, "" for nothing; None if the cancel
-    was asked for from outside.
+    `reason`: the task's message (possibly "") if it cancelled its own job, or None if the
+    request came from outside.
     """
 
     reason: str | None = None
@@ -55,11 +55,11 @@ class Cancelled:
 
 @dataclass(frozen=True, slots=True)
 class Released:
-    """The run did not take place or was cut short: due again at once, no attempt counted.
+    """The run did not start or was interrupted. The job is due again, with no attempt counted.
 
-    `lost`: whether it had begun and gave up because it had to take its lease for lost. If the
-    row says otherwise, it counts as a recovery all the same: what it did stays done. `why`:
-    a word for the job's events, if there is anything to tell of it.
+    `lost`: whether the run started and then stopped because it assumed that its lease was lost.
+    This counts as a recovery even if the lease was still valid, because the run's side effects
+    remain. `why`: an optional short reason for the job's events.
     """
 
     lost: bool = False

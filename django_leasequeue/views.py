@@ -1,7 +1,7 @@
-"""Answer monitoring systems with the queue's health and figures. See docs/monitoring.md.
+"""Views that serve health and metrics to monitoring systems. See docs/monitoring.md.
 
-Only for users who may see jobs in the admin, and for requests with the token that the project's
-URLs name.
+Only for users who may see jobs in the admin, and for requests with the token set in the
+project's URLconf.
 """
 
 import logging
@@ -32,8 +32,8 @@ SHORTEST_TOKEN = 16
 class MonitoringView(View):
     """A view for users who may see jobs.
 
-    `as_view(token=..., database=...)`: requests with `Authorization: Bearer TOKEN` are answered,
-    too; the alias of the database that holds the jobs, as routed unless given.
+    `as_view(token=...)` also admits requests with `Authorization: Bearer TOKEN`.
+    `as_view(database=...)` sets the database alias; by default the routers choose it.
     """
 
     http_method_names = ["get", "head", "options"]
@@ -48,8 +48,9 @@ class MonitoringView(View):
             not isinstance(token, str) or len(token) < SHORTEST_TOKEN
         ):
             raise ImproperlyConfigured(
-                f"The token of {cls.__name__} must be a text of at least {SHORTEST_TOKEN} "
-                "characters, such as secrets.token_urlsafe() makes; None is no token."
+                f"The token of {cls.__name__} must be a string of at least {SHORTEST_TOKEN} "
+                "characters, for example from secrets.token_urlsafe(). Pass None to disable "
+                "token access."
             )
         return super().as_view(**initkwargs)
 
@@ -74,7 +75,7 @@ class MonitoringView(View):
         return JsonResponse(answer, status=status)
 
     def answer(self, database: str) -> tuple[dict[str, Any], HTTPStatus]:
-        """Return the values of the answer, and its status."""
+        """Return the response's data and HTTP status."""
         raise NotImplementedError
 
     def _has_token(self, request: HttpRequest) -> bool:
@@ -90,7 +91,7 @@ def _may_see_jobs(request: HttpRequest) -> bool:
 
 
 class HealthView(MonitoringView):
-    """200 if all is well, 503 if not, with the problems; `limits`: what is still healthy."""
+    """Respond with 200 if healthy, or 503 and the problems. `limits` sets the thresholds."""
 
     limits = Limits()
 
@@ -101,7 +102,7 @@ class HealthView(MonitoringView):
 
 
 class MetricsView(MonitoringView):
-    """All that the dashboard shows as JSON, or metrics for Prometheus if the request asks so.
+    """Serve the dashboard's data as JSON, or Prometheus metrics if the request asks for them.
 
     `window`: for how many seconds failures are counted in the JSON.
     """

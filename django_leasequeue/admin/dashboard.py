@@ -116,7 +116,7 @@ class DashboardAdmin(ReadOnlyAdmin):
             verb, logged, message = verbs[request.POST.get("verb", "")]
             changed = verb(name, by=request.user.get_username())
         except (KeyError, ValueError) as error:
-            raise BadRequest("No queue can be changed so.") from error
+            raise BadRequest("Invalid queue name or action.") from error
         if changed:
             self.log_change(request, Queue(name=name), logged)
             self.message_user(request, message % {"name": name}, messages.SUCCESS)

@@ -33,7 +33,7 @@ class GroupPageAdmin(ReadOnlyAdmin):
         try:
             group = groups.summary(Job.objects.using(router.db_for_write(Job)), label)
         except ValueError as error:
-            raise BadRequest("No group can have this label.") from error
+            raise BadRequest("Invalid group label.") from error
         site = request.current_app = self.admin_site.name
         jobs = reverse(f"{site}:leasequeue_job_changelist")
         context: dict[str, Any] = {

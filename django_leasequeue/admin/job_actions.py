@@ -393,9 +393,9 @@ def parse_ids(text: str, most: int) -> list[int]:
     try:
         found = sorted({int(part) for part in text.split(",")})
     except ValueError as error:
-        raise BadRequest("These are no ids of jobs.") from error
+        raise BadRequest("Invalid job ids.") from error
     if not 0 < found[0] <= found[-1] <= LARGEST_ID:
-        raise BadRequest("These are no ids of jobs.")
+        raise BadRequest("Invalid job ids.")
     if len(found) > most:
         raise BadRequest(f"More than {most} jobs.")
     return found
@@ -407,4 +407,4 @@ def claims(text: str) -> dict[int, int]:
         pairs = [part.split(":") for part in text.split(",") if part]
         return {int(pk): int(number) for pk, number in pairs}
     except ValueError as error:
-        raise BadRequest("These are no runs of jobs.") from error
+        raise BadRequest("Invalid job runs.") from error

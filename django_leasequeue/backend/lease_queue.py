@@ -90,8 +90,9 @@ class LeaseQueueBackend(BaseTaskBackend):
             of_django = getattr(known.adapter, "task", task)
             if name := difference(task, of_django):
                 raise InvalidTask(
-                    f"{task.module_path} is a task already, with another {name}. A job's row "
-                    "names its function, so there is one such option for each."
+                    f"{task.module_path} is already a task with a different {name}. A job "
+                    "stores only the name of its function, so a function can have only one "
+                    "value for this option."
                 )
             return
         try:

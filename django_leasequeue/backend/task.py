@@ -260,7 +260,7 @@ def _of_queues(queues: Any, where: str) -> Iterator[CheckMessage]:
     if isinstance(queues, str):
         yield _error(
             "E404",
-            f"{where} is text, of which each letter is a queue.",
+            f"{where} is a string, so each letter would be read as a queue name.",
             f"[{queues!r}]",
         )
         return
@@ -270,7 +270,7 @@ def _of_queues(queues: Any, where: str) -> Iterator[CheckMessage]:
         except (TypeError, ValueError) as error:
             yield _error(
                 "E404",
-                f"{where} has {name!r}, which no queue can be called. {error}",
+                f"{where} contains {name!r}, which is not a valid queue name. {error}",
                 "An empty list allows every queue.",
             )
 
@@ -283,14 +283,14 @@ def _of_database(alias: str, where: str) -> Iterator[CheckMessage]:
         yield _error(
             "E405",
             f"{where}['OPTIONS']['database'] is {alias!r}, which DATABASES does not have.",
-            f"Did you mean {close[0]!r}?" if close else "Name one that it has.",
+            f"Did you mean {close[0]!r}?" if close else "Use an alias from DATABASES.",
         )
     elif not router.allow_migrate_model(alias, Job):
         yield _error(
             "E405",
-            f"{where}['OPTIONS']['database'] is {alias!r}, in which DATABASE_ROUTERS allow no "
-            "table of jobs.",
-            "Name the database that has it, or let the router allow it.",
+            f"{where}['OPTIONS']['database'] is {alias!r}, where DATABASE_ROUTERS does not "
+            "allow the job table.",
+            "Use the database that has the job table, or change the router.",
         )
 
 

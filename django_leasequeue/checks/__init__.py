@@ -33,9 +33,7 @@ def check_settings(**kwargs: Any) -> list[CheckMessage]:
     if not hasattr(settings, "LEASEQUEUE"):
         names = filter(str.isupper, dir(settings))
         for name in get_close_matches("LEASEQUEUE", names, n=1, cutoff=0.8):
-            message = (
-                f"The settings have {name}, which nothing reads, and no LEASEQUEUE."
-            )
+            message = f"The setting {name} is ignored, and LEASEQUEUE is not set."
             wrong.append(new_message("W012", message, "Is it misspelt?"))
     return wrong
 
@@ -45,12 +43,12 @@ def check_immediate(**kwargs: Any) -> list[CheckMessage]:
     """Return a warning if IMMEDIATE, which runs jobs in the request, is on outside of DEBUG."""
     with contextlib.suppress(ImproperlyConfigured):  # check_settings tells it
         if conf.immediate and not settings.DEBUG:
-            message = "LEASEQUEUE['IMMEDIATE'] is True, and DEBUG is not: a request waits for "
+            message = "LEASEQUEUE['IMMEDIATE'] is True while DEBUG is False: a request waits for "
             return [
                 new_message(
                     "W011",
                     f"{message}each job that it dispatches.",
-                    "It is for development. Leave it out, and run 'manage.py runjobs'.",
+                    "IMMEDIATE is meant for development. Remove it and run 'manage.py runjobs'.",
                 )
             ]
     return []
@@ -94,8 +92,8 @@ def failed_import(id: str, message: str, hint: str, error: Exception) -> CheckMe
         return new_message(
             "W208",
             message,
-            "It asks the database at its import. If what it misses is made by migrations, all "
-            "is well after them; better let its functions ask.",
+            "The module queries the database on import. Running migrations may fix the error, "
+            "but it is better to move the query into a function.",
         )
     more = "If a table, column or row is missing, run 'manage.py migrate' first."
     return new_message(id, message, f"{hint} {more}")

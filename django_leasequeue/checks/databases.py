@@ -97,8 +97,8 @@ def isolation_advice(alias: str, level: str) -> CheckMessage:
     """Return the advice about transactions that don't see the newest committed rows."""
     return new_message(
         "W106",
-        f"Transactions on database {alias!r} are {level}, so a dispatch inside one may not "
-        "see who holds its dedup id, and is then refused with DispatchConflict.",
+        f"Transactions on database {alias!r} are {level}, so a dispatch inside one may not see "
+        "which job holds its dedup id. It then raises DispatchConflict.",
         f"Use READ COMMITTED: DATABASES[{alias!r}]['OPTIONS']['isolation_level'].",
     )
 
@@ -121,8 +121,8 @@ def from_options(connection: Any) -> Iterator[CheckMessage]:
     if not connection.settings_dict["AUTOCOMMIT"]:
         yield new_message(
             "E118",
-            f"Database {alias!r} has AUTOCOMMIT off, so that nothing a worker writes is ever "
-            "committed: jobs would be run again and again.",
+            f"Database {alias!r} has AUTOCOMMIT off, so a worker's writes are never committed "
+            "and jobs would run again and again.",
             f"Leave DATABASES[{alias!r}]['AUTOCOMMIT'] at True; transaction.atomic() begins "
             "transactions.",
         )
@@ -159,9 +159,9 @@ def _driver(connection: Any) -> Iterator[CheckMessage]:
     if connection.vendor == "postgresql" and not driver_can_listen():
         yield new_message(
             "W113",
-            f"Database {connection.alias!r} is used with psycopg2, whose connections workers "
-            "can't wait for, so that they poll for jobs.",
-            "Install psycopg 3, or silence this.",
+            f"Database {connection.alias!r} uses psycopg2. Workers can't wait for notifications "
+            "with this driver, so they poll for jobs.",
+            "Install psycopg 3, or silence this check.",
         )
 
 
@@ -175,9 +175,9 @@ def _pool(alias: str, pool: Any) -> Iterator[CheckMessage]:
         if isinstance(most, int) and most < conf.threads:
             yield new_message(
                 "W117",
-                f"The pool of database {alias!r} has {most} connections, and a worker runs "
-                f"{conf.threads} jobs at once, LEASEQUEUE['THREADS']: some wait for a "
-                "connection, and fail if they get none.",
+                f"The pool of database {alias!r} has {most} connections, but a worker runs "
+                f"{conf.threads} jobs at once (LEASEQUEUE['THREADS']). Some jobs will wait for "
+                "a connection and may fail.",
                 f"Set DATABASES[{alias!r}]['OPTIONS']['pool']['max_size'] to "
                 f"{conf.threads} or more.",
             )
@@ -189,17 +189,17 @@ def _sqlite(alias: str, options: dict[str, Any]) -> Iterator[CheckMessage]:
     if mode.upper() not in ("IMMEDIATE", "EXCLUSIVE"):
         yield new_message(
             "W103",
-            f"SQLite database {alias!r} begins its transactions without the write lock, so "
-            "one that reads first and then writes fails with 'database is locked' if "
-            "anybody wrote in between.",
+            f"SQLite database {alias!r} begins its transactions without the write lock. A "
+            "transaction that reads first and then writes fails with 'database is locked' if "
+            "another connection wrote in between.",
             f"Set {where}['transaction_mode'] = 'IMMEDIATE'.",
         )
     timeout = options.get("timeout", SHORTEST_TIMEOUT)
     if isinstance(timeout, int | float) and timeout < SHORTEST_TIMEOUT:
         yield new_message(
             "W104",
-            f"SQLite database {alias!r} waits only {timeout:g} seconds for the write lock, "
-            "so that web requests and workers get in each other's way.",
+            f"SQLite database {alias!r} waits only {timeout:g} seconds for the write lock, so "
+            "web requests and workers may fail with 'database is locked'.",
             f"Set {where}['timeout'] to {SHORTEST_TIMEOUT:g} seconds or more, or leave it "
             "out.",
         )
@@ -261,8 +261,8 @@ def _journal(connection: Any) -> Iterator[CheckMessage]:
     if mode != "wal":
         yield new_message(
             "W105",
-            f"SQLite database {connection.alias!r} is in journal mode {mode.upper()}, in "
-            "which whoever reads keeps workers from writing.",
+            f"SQLite database {connection.alias!r} is in journal mode {mode.upper()}, in which "
+            "readers block workers from writing.",
             f"Set DATABASES[{connection.alias!r}]['OPTIONS']['init_command'] = "
             "'PRAGMA journal_mode=WAL'.",
         )
@@ -287,10 +287,11 @@ def _pooler(connection: Any) -> Iterator[CheckMessage]:
     if not is_own_session(connection, pid):
         yield new_message(
             "W120",
-            f"A pooler stands before the server of database {connection.alias!r}, and the "
-            "settings don't say so.",
+            f"Database {connection.alias!r} is behind a connection pooler, but is not "
+            "configured for one.",
             f"Set DATABASES[{connection.alias!r}]['DISABLE_SERVER_SIDE_CURSORS'] = True, "
-            "without which cursors fail in transaction mode; in session mode, silence this.",
+            "because server-side cursors fail in transaction mode. In session mode, silence "
+            "this check.",
         )
 
 
@@ -301,8 +302,9 @@ def _charset_of_connection(connection: Any) -> Iterator[CheckMessage]:
     if set(found) != {"utf8mb4"}:
         yield new_message(
             "W109",
-            f"The connection to database {connection.alias!r} talks {found[0]}, which has "
-            "not every character: those it lacks are refused, or stored as question marks.",
+            f"The connection to database {connection.alias!r} uses {found[0]}, which can't "
+            "encode all characters. Unsupported characters are rejected or stored as question "
+            "marks.",
             f"Set DATABASES[{connection.alias!r}]['OPTIONS']['charset'] = 'utf8mb4'.",
         )
 
@@ -319,11 +321,11 @@ def _charset_of_tables(connection: Any, tables: list[str]) -> Iterator[CheckMess
     if lacking:
         yield new_message(
             "W110",
-            f"Database {connection.alias!r} keeps texts of the queue as "
-            f"{' and '.join(lacking)}, which has not every character.",
-            "ALTER DATABASE … CHARACTER SET utf8mb4 before the first migrate. In tables that "
-            "exist, ALTER TABLE … MODIFY each such column: CONVERT TO would also change the "
-            "exact collations of the others.",
+            f"Database {connection.alias!r} stores the queue's text columns as "
+            f"{' and '.join(lacking)}, which can't encode all characters.",
+            "Run ALTER DATABASE … CHARACTER SET utf8mb4 before the first migrate. For existing "
+            "tables, run ALTER TABLE … MODIFY on each affected column. Avoid CONVERT TO: it "
+            "also changes the binary collations of other columns.",
         )
 
 
@@ -380,9 +382,9 @@ def from_columns(
             names = ", ".join(field.column for field in fields)
             yield new_message(
                 "W119",
-                f"Table {table} in database {connection.alias!r} takes texts for equal that "
-                f"are not, such as 'Mail' and 'mail', in {names}: dedup ids, queues or tasks "
-                "get mixed up.",
+                f"Table {table} in database {connection.alias!r} treats different strings as "
+                f"equal, such as 'Mail' and 'mail', in {names}: dedup ids, queues or tasks get "
+                "mixed up.",
                 _mended(connection, model, fields),
             )
 

@@ -57,9 +57,10 @@ def _broken_schedules(alias: str) -> Iterator[CheckMessage]:
         for schedule in broken.order_by("name")[:20]:
             yield new_message(
                 "W114",
-                f"The schedule {schedule.name!r} in {alias!r} makes no jobs: "
+                f"The schedule {schedule.name!r} in {alias!r} can't create jobs: "
                 f"{schedule.problem}",
-                "Mend it where it was made: in the code, by put(), or in the admin.",
+                "Fix the schedule where it was defined: in the code, with put(), or in the "
+                "admin.",
             )
 
 
@@ -72,20 +73,20 @@ def _stale_jobs(alias: str) -> Iterator[CheckMessage]:
         for unknown in unknown_tasks(alias):
             yield new_message(
                 "W115",
-                f"Of pending jobs in {alias!r}, {unknown.number} are of the task "
-                f"{unknown.task!r}, which this code does not have; job {unknown.first} is "
-                "one. Workers put them off a few times, then fail them.",
-                "Give the task's old name to its new one, @task(aliases=[...]), or cancel "
-                f"them: 'manage.py jobs cancel --task {unknown.task}'.",
+                f"Database {alias!r} has {unknown.number} pending job(s) of the unknown task "
+                f"{unknown.task!r}, for example job {unknown.first}. Workers postpone such jobs "
+                "a few times, then fail them.",
+                "If the task was renamed, add its old name to @task(aliases=[...]). Otherwise "
+                f"cancel the jobs: 'manage.py jobs cancel --task {unknown.task}'.",
             )
         for misfit in misfits(alias):
             yield new_message(
                 "W116",
-                f"Of pending jobs in {alias!r}, {misfit.number} of the task {misfit.task!r} "
-                f"have arguments that its function no longer takes; job {misfit.first} is "
-                f"one: {misfit.why}",
-                "They fail as they are run. Give new parameters a default, or cancel the "
-                "jobs and dispatch others.",
+                f"Database {alias!r} has {misfit.number} pending job(s) with arguments that the "
+                f"task {misfit.task!r} no longer accepts, for example job {misfit.first}: "
+                f"{misfit.why}",
+                "These jobs will fail. Give new parameters a default, or cancel the jobs and "
+                "dispatch new ones.",
             )
 
 
@@ -134,7 +135,7 @@ def _unbound(using: str) -> Iterator[tuple[int, str, str]]:
         columns: Any = rows.values_list("pk", "task", "args", "kwargs")
         for pk, task, args, kwargs in columns.iterator(chunk_size=100):
             if not isinstance(args, list) or not isinstance(kwargs, dict):
-                yield pk, task, "they are no JSON list and object."
+                yield pk, task, "args must be a JSON list and kwargs a JSON object."
                 continue
             try:
                 registry.get(task).bind(args, kwargs)

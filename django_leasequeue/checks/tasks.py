@@ -71,8 +71,8 @@ def _import_problems(module: str) -> Iterator[CheckMessage]:
         yield failed_import(
             "E201",
             f"Importing {module!r} raised {told(error)}",
-            f"Workers import it at their start, and would not start. See the traceback with "
-            f"'manage.py shell --command \"import {module}\"'.",
+            "Workers can't start unless this module imports. See the traceback with 'manage.py "
+            f'shell --command "import {module}"\'.',
             error,
         )
 
@@ -90,8 +90,8 @@ def check_atomic_tasks(task: TaskOptions) -> Iterator[CheckMessage]:
     has = "no timeout" if timeout is None else f"a timeout of {timeout:g} s"
     yield new_message(
         "E202",
-        f"The atomic task {task.name!r} has {has}. On SQLite no lease can be renewed while "
-        "it runs, since it has the only write lock.",
+        f"The atomic task {task.name!r} has {has}. On SQLite no lease can be renewed while it "
+        "runs, because it holds the only write lock.",
         f"Give it a timeout below {most:g} seconds, which is LEASE - SAFETY_BUFFER of its "
         "queue, or a queue with a longer LEASE.",
     )
@@ -132,7 +132,8 @@ def check_dedup(task: TaskOptions) -> Iterator[CheckMessage]:
         yield new_message(
             "W207",
             f"The dedup id {wanted.id!r} of {task.name!r} is taken literally: "
-            f"{', '.join(arguments)} in braces is not filled in, so all its jobs have one id.",
+            f"{', '.join(arguments)} in braces is not filled in, so all its jobs get the same "
+            "id.",
             "Make it a function of the task's arguments, such as dedup=lambda "
             f'{arguments[0]}: f"...:{{{arguments[0]}}}", or give each dispatch its own: '
             'using(dedup=f"...").dispatch(...).',
@@ -150,9 +151,9 @@ def check_schedules(task: TaskOptions) -> Iterator[CheckMessage]:
         except Exception as error:
             yield new_message(
                 "E205",
-                f"The schedule {schedule.name!r} of the task {schedule.task!r} can't make a "
+                f"The schedule {schedule.name!r} of the task {schedule.task!r} can't create a "
                 f"job: {told(error)}",
-                "Change what cron(...) or every(...) is given.",
+                "Fix the arguments of cron(...) or every(...).",
             )
 
 
@@ -198,7 +199,7 @@ def _callback_problems(task: TaskOptions) -> Iterator[CheckMessage]:
             yield failed_import(
                 "E203",
                 f"The {what}, {path!r}, can't be called: {told(error)}",
-                "Give it the dotted path of a function of one argument.",
+                "Use the dotted path of a function that takes one argument.",
                 error,
             )
 
@@ -210,6 +211,6 @@ def _middleware_problems(path: str) -> Iterator[CheckMessage]:
         yield failed_import(
             "E204",
             f"The middleware {path!r} can't be called: {told(error)}",
-            "Workers import LEASEQUEUE['MIDDLEWARE'] at their start, and would not start.",
+            "Workers can't start until this entry of LEASEQUEUE['MIDDLEWARE'] is fixed.",
             error,
         )

@@ -30,16 +30,16 @@ _PLAIN = (str, int, float, bool, type(None))
 
 @dataclass(frozen=True, slots=True)
 class Concurrency:
-    """At most `limit` jobs of one `key` run at any instant, whatever their tasks and queues.
+    """Run at most `limit` jobs with the same `key` at once, across all tasks and queues.
 
-    `key`: 1 to 255 characters, compared exactly. In `@task(concurrency=...)` a format over
-    the task's arguments, such as "tenant:{tenant_id}", with plain names only; at a
-    dispatch the key itself, in which braces mean nothing.
-    `limit`: a whole number, at least 1. Jobs of one key may have different limits: for each
-    its own counts, as it was dispatched.
-    `supersedes`: whether a new job cancels older ones of its key that are still pending.
+    - `key`: 1 to 255 characters, compared exactly. In `@task(concurrency=...)` it is a format
+      string with plain argument names, such as "tenant:{tenant_id}". In a dispatch it is used
+      literally.
+    - `limit`: an integer, at least 1. Jobs with the same key may have different limits. Each
+      job obeys the limit that it was dispatched with.
+    - `supersedes`: whether a new job cancels older pending jobs with the same key.
 
-    Raises ValueError or TypeError for anything else.
+    Raises ValueError or TypeError for invalid values.
     """
 
     key: str
@@ -59,10 +59,10 @@ class Concurrency:
 class Rate:
     """At most `limit` jobs of one `key` start in any `per` seconds, on all workers together.
 
-    `key`: as that of a Concurrency. Rates share their count if both `key` and `per` are equal.
+    `key`: as for Concurrency. Rates share their count if both `key` and `per` are equal.
     `limit`: a whole number, at least 1. `per`: seconds or a timedelta, at least a millisecond.
 
-    Raises ValueError or TypeError for anything else.
+    Raises ValueError or TypeError for invalid values.
     """
 
     key: str
@@ -93,7 +93,7 @@ def as_concurrencies(wanted: Concurrencies | None) -> tuple[Concurrency, ...]:
     """Return the keys of the option `concurrency`; raise TypeError or ValueError if it is wrong."""
     if isinstance(cast(object, wanted), int):
         raise TypeError(
-            f"concurrency needs a key beside the number: Concurrency('key', limit={wanted})."
+            f"concurrency needs a key as well as a limit: Concurrency('key', limit={wanted})."
         )
     found = tuple(
         one if isinstance(one, Concurrency) else Concurrency(one)
@@ -158,13 +158,13 @@ def check_format(
             continue
         if not name.isidentifier() or spec or conversion:
             raise ValueError(
-                f"{where} may hold plain names of arguments alone, such as {{tenant_id}}: no "
+                f"{where} may contain only plain argument names, such as {{tenant_id}}: no "
                 "attributes, no items, nothing after ':' or '!'."
             )
         if name not in known:
             raise ValueError(
-                f"{where} names {name!r}, which is none of its arguments"
-                f" ({', '.join(known) or 'it has none'})."
+                f"{where} names {name!r}, which is not one of the task's arguments "
+                f"({', '.join(known) or 'it has none'})."
             )
 
 
@@ -188,8 +188,7 @@ def filled_in(
         if name is not None and not isinstance(bound.arguments[name], _PLAIN):
             kind = type(bound.arguments[name]).__name__
             raise TypeError(
-                f"{_named(wanted, task)} needs a text or a number "
-                f"for {name}, not {kind}."
+                f"{_named(wanted, task)} needs a string or a number for {name}, not {kind}."
             )
     try:
         return replace(wanted, key=wanted.key.format(**bound.arguments))

@@ -237,7 +237,11 @@ def _name_problems(where: str, name: Any) -> Iterator[WrongSetting]:
     try:
         check_queue(name)
     except (TypeError, ValueError) as error:
-        hint = "Put what is for every queue beside QUEUES." if name == "*" else None
+        hint = (
+            "Put settings for all queues at the top level of LEASEQUEUE."
+            if name == "*"
+            else None
+        )
         yield WrongSetting("E006", f"{where}: {error}", hint)
 
 
@@ -258,7 +262,7 @@ def _unknown_key(where: str, key: Any, allowed: Collection[str]) -> WrongSetting
         return WrongSetting(
             "E002",
             f"{where}[{key!r}] can't be set for one queue.",
-            "Put it beside QUEUES, for all of them.",
+            "Put it at the top level of LEASEQUEUE, where it applies to all queues.",
         )
     names = sorted(allowed) if allowed is PER_QUEUE else [*allowed, "QUEUES"]
     close = get_close_matches(str(key).upper(), names, n=1)

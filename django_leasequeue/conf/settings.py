@@ -105,9 +105,7 @@ class QueueRates:
         found = []
         for rate in rates:
             if not isinstance(rate, Mapping) or rate.keys() != {"limit", "per"}:
-                message = (
-                    f"{where} must be a dict of 'limit' and 'per', or a list of such."
-                )
+                message = f"{where} must be a dict of 'limit' and 'per', or a list of such dicts."
                 hint = 'For 100 starts a minute: {"limit": 100, "per": 60}.'
                 raise WrongSetting("E003", message, hint)
             limit = Whole(0, minimum=1).read(f"{where}['limit']", rate["limit"])
@@ -182,11 +180,11 @@ class Names:
         for name in value:
             if not isinstance(name, str):
                 kind = type(name).__name__
-                message = f"{where} must hold {self.several}, not {kind}."
+                message = f"{where} must contain {self.several}, not {kind}."
                 raise WrongSetting("E003", message)
             parts = name.split(".")
             if len(parts) < self.parts or not all(map(str.isidentifier, parts)):
-                message = f"{where} holds {name!r}, which is no {self.one}."
+                message = f"{where} contains {name!r}, which is not a valid {self.one}."
                 raise WrongSetting(self.problem, message, self.hint)
         return tuple(value)
 
@@ -301,7 +299,7 @@ SETTINGS: dict[str, Setting] = {
         "dotted paths",
         parts=2,
         problem="E010",
-        hint="Write module and name: 'shop.hooks.in_tenant'.",
+        hint="Use a dotted path, such as 'shop.hooks.in_tenant'.",
     ),
     # 1 MiB is a sixteenth of MariaDB's default max_allowed_packet, the smallest limit of the
     # databases here. The minimum has room for "[]" or "null".
@@ -399,8 +397,8 @@ def _count(what: str, value: Any) -> int | None:
         raise TypeError(f"{what} must be a whole number or None, not {kind}.")
     if not 1 <= value <= LARGEST:
         raise ValueError(
-            f"{what} must be at least 1 and at most {LARGEST:,}, not {value}; an age of 0 "
-            "keeps none."
+            f"{what} must be at least 1 and at most {LARGEST:,}, not {value}. To keep no jobs, "
+            "set the age to 0."
         )
     return value
 

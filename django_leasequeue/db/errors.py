@@ -250,8 +250,8 @@ def saying_what_to_migrate(rows: models.QuerySet[Any]) -> Iterator[None]:
         if is_unmigrated(error, transaction.get_connection(rows.db)):
             label = rows.model._meta.app_label
             note = (
-                f"The tables of the queue in database {rows.db!r} are missing or not those "
-                f"of this version: run 'manage.py migrate {label} --database {rows.db}'."
+                f"The tables of the queue in database {rows.db!r} are missing or don't match "
+                f"this version: run 'manage.py migrate {label} --database {rows.db}'."
             )
             # One such block may be in another.
             if note not in getattr(error, "__notes__", ()):

@@ -36,7 +36,9 @@ class DatabaseNow(models.Func):
         super().__init__(output_field=_INSTANT)
 
     def as_sql(self, compiler: Any, connection: Any, *_: Any, **__: Any) -> Any:
-        raise NotImplementedError(f"No clock is known for {connection.vendor}.")
+        raise NotImplementedError(
+            f"Reading the database clock is not supported on {connection.vendor}."
+        )
 
     def as_postgresql(self, compiler: Any, connection: Any, **_: Any) -> Any:
         if not self.delta:

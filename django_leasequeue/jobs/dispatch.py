@@ -405,14 +405,14 @@ def retry_until_decided(
             ):
                 raise _conflict(
                     wanted,
-                    "others were in the way for as long as it may wait, such as a "
-                    "transaction that has touched the id's job and does not end",
+                    "it timed out waiting for a lock, which an open transaction may hold on "
+                    "the job with this id",
                 ) from error
             raise
         if is_last:
             raise _conflict(
                 wanted,
-                "other dispatches came first, or its job changed, again and again for "
+                "concurrent dispatches or changes to the job kept interfering for "
                 f"{TIME_LIMIT:g} seconds",
             ) from lost
 
@@ -428,7 +428,7 @@ def _winner_is_hidden(
         return again and findable and db.in_transaction(connection)
     if not findable:
         raise _conflict(
-            wanted, "a job that this transaction's snapshot can't see holds the id"
+            wanted, "the id is held by a job that this transaction's snapshot can't see"
         ) from lost
     return True
 
@@ -437,7 +437,7 @@ def _conflict(wanted: list[PreparedJob], why: str) -> DispatchConflict:
     first = wanted[0]
     others = len({one.key for one in wanted}) - 1
     if others:
-        why += f" (that id, or one of the {others} others of its batch)"
+        why += f" (that id, or one of the {others} others in its batch)"
     return DispatchConflict(first.rules.id, first.values["queue"], why)
 
 

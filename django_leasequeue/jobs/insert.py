@@ -222,9 +222,8 @@ def _explained(rows: QuerySet[Any]) -> Iterator[None]:
     except IntegrityError as error:
         if db.is_sequence_behind(error, rows.model):
             error.add_note(
-                "The sequence that gives out job ids is behind the rows of the table, as "
-                "after a restore. 'manage.py sqlsequencereset leasequeue' prints the SQL "
-                "that puts it right."
+                "The job id sequence is behind the ids in the table, which can happen after a "
+                "restore. 'manage.py sqlsequencereset leasequeue' prints the SQL that fixes it."
             )
         raise
 

@@ -50,11 +50,11 @@ class RetryResult(NamedTuple):
             other = (
                 f"job {holder}" if holder else "a job that this transaction can't see"
             )
-            why = f"{other} has its dedup id by now"
+            why = f"{other} now holds its dedup id"
         elif pk in self.unfinished:
             why = "it has not finished"
         elif pk in self.busy:
-            why = "somebody else is about to change it, or has it locked; try again"
+            why = "another transaction is changing it or has it locked; try again"
         else:
             why = "its row is gone"
         raise RetryRefused(pk, why, holder)

@@ -62,59 +62,65 @@ _TO_BE = {
     "priority": Option("--priority", int, "N", "From -100 to 100, larger first."),
     "queue": Option("--to-queue", str, "NAME", "Move them to this queue."),
     "delay": Option(
-        "--delay", a_span, "SPAN", "Due in so long: seconds, or such as 15m; 0 is now."
+        "--delay",
+        a_span,
+        "SPAN",
+        "Make them due after this delay, in seconds or as 15m; 0 means now.",
     ),
     "run_at": Option(
         "--run-at", an_instant, "TIME", "Due then, such as 2049-07-01T08:00."
     ),
     "max_attempts": Option("--max-attempts", int, "N", "Runs in all."),
     "args": Option(
-        "--args", a_json, "JSON", "New arguments, as in '[7]'; --kwargs goes with it."
+        "--args",
+        a_json,
+        "JSON",
+        "New positional arguments, such as '[7]'. --args and --kwargs together replace all "
+        "arguments.",
     ),
     "kwargs": Option(
-        "--kwargs", a_json, "JSON", """The same by name, as in '{"full": true}'."""
+        "--kwargs", a_json, "JSON", "New keyword arguments, such as '{\"full\": true}'."
     ),
 }
 CHANGES = {
     "retry": Change(
         actions.RETRY,
         [Status.FAILED.value],
-        "Run jobs again that have ended, each in a new round, due now. Filters alone choose "
-        "failed jobs; for others add --status.",
+        "Run finished jobs again now, with their attempts reset. Without ids, filters select "
+        "failed jobs; add --status for others.",
     ),
     "cancel": Change(
         actions.CANCEL,
         [Status.PENDING.value, Status.RUNNING.value],
-        "Cancel jobs: pending ones at once; running ones are asked, and end when they look. "
-        "Filters alone choose pending and running jobs.",
+        "Cancel jobs. Pending jobs are cancelled immediately; running jobs stop when their "
+        "task next checks for cancellation. Without ids, filters select pending and running "
+        "jobs.",
     ),
     "run-now": Change(
         actions.RUN_NOW,
         [Status.PENDING.value],
-        "Make jobs due that wait for their time or their next attempt. A paused queue, a "
-        "concurrency key and a group hold them back as ever. Filters alone choose pending "
-        "jobs.",
+        "Make delayed jobs and waiting retries due now. Paused queues, concurrency limits and "
+        "groups still apply. Without ids, filters select pending jobs.",
     ),
     "change": Change(
         actions.CHANGE,
         [Status.PENDING.value],
-        "Change jobs that wait: their priority, queue, time, attempts or arguments. What is "
-        "not named stays. Filters alone choose pending jobs.",
+        "Change the priority, queue, due time, attempts or arguments of pending jobs. Other "
+        "values are kept. Without ids, filters select pending jobs.",
         _TO_BE,
     ),
     "release": Change(
         actions.RELEASE,
         [Status.RUNNING.value],
-        "Take running jobs from workers that hang, so that others run them; those that were "
-        "asked to stop have ended with that. Until its worker is told, at the next renewal "
-        "of its lease, such a job may run twice at one time. Filters alone choose running "
-        "jobs.",
+        "Release running jobs from hung workers so that other workers can run them. Jobs that "
+        "were asked to stop are cancelled instead. A job may run twice at once until its old "
+        "worker next tries to renew the lease. Without ids, filters select running jobs.",
     ),
     "delete": Change(
         actions.DELETE,
         sorted(FINAL),
-        "Delete jobs that wait or have ended, but none that runs or whose dedup window "
-        "lasts. Filters alone choose jobs that have ended; for pending ones add --status.",
+        "Delete pending or finished jobs, except those whose dedup window is still open. "
+        "Without ids, filters select finished jobs; add --status for pending ones.",
     ),
 }
 
@@ -128,7 +134,9 @@ def add_change_arguments(change: Change, parser: ArgumentParser) -> None:
             flag, type=kind, metavar=metavar, help=text, dest=f"new_{name}"
         )
     add_filters(parser, limit=MOST)
-    parser.add_argument("--yes", action="store_true", help="Don't ask.")
+    parser.add_argument(
+        "--yes", action="store_true", help="Don't ask for confirmation."
+    )
     add_common(parser)
 
 
@@ -202,7 +210,7 @@ def _is_confirmed(console: Console, verb: str, found: dict[int, Any]) -> bool:
     if console.arguments["yes"]:
         return True
     if console.wants_json or not sys.stdin.isatty():
-        raise wrong("There is nobody to ask: add --yes.")
+        raise wrong("Can't ask for confirmation without a terminal: add --yes.")
     kinds = Counter((job.task, job.queue) for job in found.values()).most_common()
     for (task, queue), count in kinds[:_NAMED]:
         console.screen.text(f"{plural(count, 'job')} of {task} in queue {queue}")

@@ -138,42 +138,45 @@ def wrong(message: str) -> CommandError:
 
 def add_filters(parser: ArgumentParser, *, limit: int) -> None:
     """Add the options by which jobs are chosen. `limit`: at most so many unless given."""
-    parser.add_argument("--queue", metavar="NAME", help="Of this queue.")
+    parser.add_argument("--queue", metavar="NAME", help="Only jobs in this queue.")
     parser.add_argument(
-        "--task", metavar="NAME", help="Of this task, under any of its names."
+        "--task", metavar="NAME", help="Only jobs of this task, including its aliases."
     )
     parser.add_argument(
         "--status",
         action="append",
         choices=[status.value for status in Status],
-        help="In this status; may be given several times.",
+        help="Only jobs with this status; may be given several times.",
     )
     parser.add_argument(
-        "--state", choices=State.values, help="Pending, and in this state."
+        "--state", choices=State.values, help="Only pending jobs in this state."
     )
-    parser.add_argument("--group", metavar="LABEL", help="Of this group.")
+    parser.add_argument("--group", metavar="LABEL", help="Only jobs in this group.")
     parser.add_argument(
         "--older-than",
         type=a_span,
         metavar="SPAN",
-        help="Dispatched longer ago than this: seconds, or such as 15m, 2h, 7d.",
+        help="Only jobs dispatched longer ago than this, in seconds or as 15m, 2h, 7d.",
     )
     parser.add_argument(
         "--since",
         type=_a_time,
         metavar="TIME",
-        help="Ended then or later; if it has not ended, dispatched then or later. Such as "
-        "2049-07-01T08:00, midnight, or 2h for two hours ago.",
+        help="Only jobs that finished at or after this time; unfinished jobs count by their "
+        "dispatch time. Examples: 2049-07-01T08:00, midnight, or 2h for two hours ago.",
     )
     parser.add_argument(
-        "--until", type=_a_time, metavar="TIME", help="The same, but before then."
+        "--until",
+        type=_a_time,
+        metavar="TIME",
+        help="Like --since, but only jobs before this time.",
     )
     parser.add_argument(
         "--limit",
         type=_a_limit,
         default=limit,
         metavar="N",
-        help=f"At most so many, the newest first. Default: {limit}.",
+        help=f"Maximum number of jobs, newest first. Default: {limit}.",
     )
 
 
@@ -186,7 +189,8 @@ def _a_time(text: str) -> datetime | db.DatabaseNow:
     with contextlib.suppress(ArgumentTypeError):
         return db.DatabaseNow(-a_span(text))
     raise ArgumentTypeError(
-        f"{text!r} is no time; write 2049-07-01T08:00, midnight, or 2h for two hours ago."
+        f"{text!r} is not a valid time; write 2049-07-01T08:00, midnight, or 2h for two hours "
+        "ago."
     )
 
 
@@ -204,5 +208,5 @@ def add_ids(parser: ArgumentParser) -> None:
 
 def add_common(parser: ArgumentParser) -> None:
     """Add the options that every verb has."""
-    parser.add_argument("--json", action="store_true", help="Print JSON, for machines.")
+    parser.add_argument("--json", action="store_true", help="Print the output as JSON.")
     add_database(parser)

@@ -44,7 +44,7 @@ from django_leasequeue.worker.log import plural
 
 # --- jobs list
 
-LIST_HELP = "List jobs, newest first. Nothing is counted, however many there are."
+LIST_HELP = "List jobs, newest first, without counting the total."
 _COLUMNS = (
     "id",
     "status",
@@ -68,8 +68,9 @@ def add_list_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--search",
         metavar="TEXT",
-        help="With this text in its task, group, dedup id or arguments; or with this argument, as "
-        "in args.customer_id:42. Not in the arguments of tasks that hide any, or are unknown.",
+        help="Only jobs with this text in their task, group, dedup id or arguments, or with a "
+        "given argument, as in args.customer_id:42. Arguments are not searched if the task "
+        "is unknown or redacts any.",
     )
     add_filters(parser, limit=50)
     add_common(parser)
@@ -186,7 +187,7 @@ def _ago(row: dict[str, Any], name: str) -> str:
 
 # --- jobs group
 
-GROUP_HELP = "Show how far a group of jobs is, and which jobs follow it."
+GROUP_HELP = "Show the progress of a group and the jobs that follow it."
 
 
 def add_group_arguments(parser: ArgumentParser) -> None:
@@ -219,10 +220,7 @@ def show_group(console: Console) -> str | None:
 
 # --- jobs show
 
-SHOW_HELP = (
-    "Show one job: its columns, arguments, result, steps, what happened to it, "
-    "and errors with tracebacks."
-)
+SHOW_HELP = "Show one job: its columns, arguments, result, steps, timeline, and errors with tracebacks."
 # Steps that are shown, the newest.
 MOST_STEPS = 200
 # Predecessors and followers that are named, the first.
@@ -359,7 +357,8 @@ def _print_errors(console: Console, errors: Any) -> None:
 # --- jobs stats
 
 STATS_HELP = (
-    "Show each queue: its ready, waiting, blocked and running jobs; and failures."
+    "Show the numbers of ready, waiting, blocked and running jobs in each queue, and recent "
+    "failures."
 )
 
 
@@ -384,7 +383,7 @@ def add_stats_arguments(parser: ArgumentParser) -> None:
         type=int,
         default=None,
         metavar="N",
-        help="How many queues to show, the first by name. Default: 100.",
+        help="How many queues to show, sorted by name. Default: 100.",
     )
     add_common(parser)
 
@@ -452,7 +451,7 @@ def _number(number: int, more: bool) -> str:
 
 # --- jobs why
 
-WHY_HELP = "Tell why a job is not running, or what it does instead."
+WHY_HELP = "Explain why a job is not running, or what it is doing."
 
 
 def tell_why(console: Console) -> str | None:
@@ -471,7 +470,7 @@ def tell_why(console: Console) -> str | None:
 
 # --- jobs workers
 
-WORKERS_HELP = "List worker processes: what they take, how many jobs they run, when they were seen."
+WORKERS_HELP = "List worker processes with their queues, number of running jobs and last heartbeat."
 
 
 def list_workers(console: Console) -> str | None:

@@ -69,24 +69,51 @@ def add_arguments(parser: ArgumentParser) -> None:
     add("action", nargs="?", choices=list(_OPTIONS), default="list")
     add("name", nargs="?", help="The schedule's name.")
     add("--search", metavar="TEXT", help="list: only names that contain this.")
-    add("--limit", type=int, help=f"list: so many. Default: {_LISTED}; as JSON, all.")
+    add(
+        "--limit",
+        type=int,
+        help=f"list: maximum number of schedules. Default: {_LISTED}; as JSON, all.",
+    )
     add("--task", help="put: the name of the task.")
     add("--cron", metavar="LINE", help="put: a cron line, such as '0 7 * * MON'.")
     add("--every", type=a_span, metavar="SPAN", help="put: an interval, such as 15m.")
     add("--tz", help="put: the cron line's time zone. Default: the project's.")
-    add("--starts", type=an_instant, metavar="TIME", help="put: no tick before this.")
-    add("--ends", type=an_instant, metavar="TIME", help="put: no tick from this on.")
+    add(
+        "--starts",
+        type=an_instant,
+        metavar="TIME",
+        help="put: the time at which the schedule starts.",
+    )
+    add(
+        "--ends",
+        type=an_instant,
+        metavar="TIME",
+        help="put: the time at which the schedule ends (exclusive).",
+    )
     # Django keeps the name "args" for itself.
     add(
         "--args",
         dest="task_args",
         type=a_json,
         metavar="JSON",
-        help="put, run: a list.",
+        help="put, run: positional arguments as a JSON list.",
     )
-    add("--kwargs", type=a_json, metavar="JSON", help="put, run: an object.")
-    add("--options", type=a_json, metavar="JSON", help='put: as in {"queue": "mail"}.')
-    add("--by", help="pause, run: who does it. Default: the system's user.")
+    add(
+        "--kwargs",
+        type=a_json,
+        metavar="JSON",
+        help="put, run: keyword arguments as a JSON object.",
+    )
+    add(
+        "--options",
+        type=a_json,
+        metavar="JSON",
+        help='put: options as a JSON object, such as {"queue": "mail"}.',
+    )
+    add(
+        "--by",
+        help="pause, run: the name to record. Default: the operating system user.",
+    )
     add_common(parser)
 
 

@@ -202,7 +202,7 @@ def _plain(value: Any) -> Any:
         return value.total_seconds()
     if isinstance(value, UUID):
         return str(value)
-    raise TypeError(f"{type(value).__name__} is no value of JSON.")
+    raise TypeError(f"{type(value).__name__} is not JSON serializable.")
 
 
 def add_database(parser: argparse.ArgumentParser) -> None:
@@ -232,7 +232,7 @@ def a_span(text: str) -> float:
     match = _SPAN.fullmatch(text.strip())
     if match is None:
         raise argparse.ArgumentTypeError(
-            f"{text!r} is no span of time; write seconds, or 15m, 2h, 7d, 4w."
+            f"{text!r} is not a valid duration; write seconds, or 15m, 2h, 7d, 4w."
         )
     try:
         return seconds(float(match[1]) * _UNITS[match[2]], what="the span")
@@ -246,7 +246,7 @@ def an_instant(text: str) -> datetime:
         at = datetime.fromisoformat(text.strip())
     except ValueError:
         raise argparse.ArgumentTypeError(
-            f"{text!r} is no time; write 2049-07-01T08:00, or 2049-07-01T08:00+02:00."
+            f"{text!r} is not a valid time; write 2049-07-01T08:00, or 2049-07-01T08:00+02:00."
         ) from None
     return timezone.make_aware(at) if timezone.is_naive(at) else at
 

@@ -273,12 +273,12 @@ class Job(models.Model):
 
     @property
     def is_final(self) -> bool:
-        """Whether the job has succeeded, failed for good or been cancelled."""
+        """Whether the job has succeeded, failed permanently or been cancelled."""
         return self.status in FINAL
 
     @property
     def after_group(self) -> str | None:
-        """The group that has to be done before this job starts; None if none has."""
+        """The group that must finish before this job starts, or None."""
         if self.blocked not in GROUP_WAITS:
             return None
         rows = self._rows().filter(pk=self.pk)
@@ -286,10 +286,10 @@ class Job(models.Model):
 
     @alters_data
     def cancel(self) -> bool:
-        """Cancel this job, or ask for it if it runs: see `Job.objects.filter(...).cancel()`.
+        """Cancel this job or, if it is running, ask it to stop. See `JobQuerySet.cancel`.
 
-        Returns whether that was done: False if it had ended before, or its row is locked or
-        gone. The instance is read again, unless the row is gone.
+        Returns False if the job had already finished or its row is locked or gone, otherwise
+        True. Refreshes the instance if the row still exists.
         """
         rows = self._rows()
         done = type(self).objects.using(rows.db).filter(pk=self.pk).cancel()
@@ -320,12 +320,14 @@ class Job(models.Model):
 
     @alters_data
     def wait(self, timeout: Duration | None = None) -> Any:
-        """Wait until the job has ended, and return its result; the instance is read again.
+        """Wait until the job has finished, refresh the instance, and return the result.
 
-        `timeout`: seconds or a timedelta; None waits for ever. It reads the row a hundred times a
-        second at first, later twice. Raises WaitTimeout, JobFailed with the stored
-        error, JobWasCancelled, JobGone if the row is not there, and WaitInTransaction unless
-        it has ended already: a job can't run before the transaction that dispatched it ends.
+        `timeout`: seconds or a timedelta; None waits forever. Polling starts at 100 times a
+        second and slows to twice a second.
+
+        Raises WaitTimeout, JobFailed with the stored error, JobWasCancelled, or JobGone if the
+        row does not exist. Inside a transaction it raises WaitInTransaction unless the job has
+        already finished, because a job can't run before its dispatch is committed.
         """
         rows = self._rows()
         wait = wait_for(self, rows, timeout)
@@ -335,7 +337,7 @@ class Job(models.Model):
 
     @alters_data
     async def await_result(self, timeout: Duration | None = None) -> Any:
-        """See wait(). The event loop goes on meanwhile; a cancelled wait leaves the job alone."""
+        """Async version of wait(). Cancelling the wait does not cancel the job."""
         rows = self._rows()
         wait = wait_for(self, rows, timeout)
         if not await wait.on_loop():
@@ -343,9 +345,9 @@ class Job(models.Model):
         return result_of(self)
 
     def why(self) -> list[Cause]:
-        """Return why it is not running, or what it does: see `Job.objects.why`.
+        """Explain why the job is not running, or what it is doing. See `Job.objects.why`.
 
-        From its row as it is now, not from this instance.
+        Reads the current row, not this instance.
         """
         rows = self._rows()
         return type(self).objects.using(rows.db).why(self.pk)
@@ -355,10 +357,10 @@ class Job(models.Model):
         return await sync_to_async(self.why)()
 
     def timeline(self) -> list[Event]:
-        """Return everything that happened to it, in order of time, and what is to come.
+        """Return the job's past and upcoming events in chronological order.
 
-        From its row as it is now, not from this instance; empty if it is gone. At most two
-        statements, and no lock. See docs/troubleshooting.md.
+        Reads the current row, not this instance, and returns no events if the row is gone. Runs
+        at most two queries and takes no lock.
         """
         return history.read(self._rows(), self.pk)
 
@@ -372,9 +374,9 @@ class Job(models.Model):
         fields: Iterable[str] | None = None,
         from_queryset: Any = None,
     ) -> None:
-        """Read the instance again, unless `using` is given where jobs are written; see Model.
+        """Reload the instance, by default from the database that jobs are written to.
 
-        A replica may be late. A new job also reads here the columns that the database computed.
+        This avoids a lagging replica. A new job also loads its database-computed columns here.
         """
         super().refresh_from_db(using or self._rows().db, fields, from_queryset)
 

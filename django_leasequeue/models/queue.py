@@ -14,21 +14,21 @@ from django_leasequeue.models.job import Job
 
 
 class QueueQuerySet(VerbQuerySet["Queue"]):
-    """Queues that were paused; pause and resume. `using(alias)` chooses the database."""
+    """Pauses and resumes queues. `using(alias)` chooses the database."""
 
     def paused(self) -> Self:
-        """Queues of which no job starts now."""
+        """Queues that are currently paused."""
         return self.filter(paused_at__isnull=False)
 
     @alters_data
     def pause(self, name: str, *, by: str = "", reason: str = "") -> bool:
-        """Let no job of this queue start until it is resumed; running ones go on.
+        """Stop workers from starting jobs in this queue. Running jobs continue.
 
         Workers see it at their next claim. Dispatches are stored and wait. `by`: who pauses it;
         `reason`: why; both are shown to people. The queue need not have had a job yet.
 
-        Returns False if it was paused already: then nothing changes. Raises ValueError for
-        what can't be a queue's name, TypeError for what is no str.
+        Returns False if it was paused already: then nothing changes. Raises ValueError for an
+        invalid queue name, and TypeError for a value that is not a str.
         """
         rows = self._rows()
         with db.saying_what_to_migrate(rows):
@@ -39,7 +39,7 @@ class QueueQuerySet(VerbQuerySet["Queue"]):
         """Let the jobs of this queue start again, and wake workers that wait for jobs.
 
         `by`: who resumes it, shown to people. Returns False if it was not paused: then nothing
-        changes. Raises ValueError for what can't be a queue's name.
+        changes. Raises ValueError for an invalid queue name.
         """
         rows = self._rows()
         with db.saying_what_to_migrate(rows):

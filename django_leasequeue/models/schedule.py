@@ -51,7 +51,7 @@ _PUT_OPTIONS = [
 
 
 class ScheduleQuerySet(VerbQuerySet["Schedule"]):
-    """Schedules: put() stores one; the other verbs act on those of the queryset."""
+    """Schedules: put() stores one; the other methods act on the queryset."""
 
     @alters_data
     def put(
@@ -66,11 +66,12 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
         """Create or change the schedule of this name, in the caller's transaction; return it.
 
         `task`: a task, or its registered name. `when`: `cron(...)` or `every(...)`. `args`,
-        `kwargs` and `options` are those of `cron`, and replace what `when` has. A change keeps the
-        schedule's pause, last tick and counts. Putting the same again writes nothing.
+        `kwargs` and `options` are those of `cron`, and override the values in `when`. A change
+        keeps the schedule's pause, last tick and counts. Repeating the same call writes
+        nothing.
 
-        Raises ValueError for a name that the code declares, and what a dispatch raises for the
-        task, its arguments and options; then nothing is stored.
+        Raises ValueError for a name that the code declares, and the same errors as a dispatch
+        for an invalid task, argument or option. In that case nothing is stored.
         """
         rows = self._rows()
         check_text("name of a schedule", name, LONGEST_SCHEDULE)
@@ -116,10 +117,10 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
 
     @alters_data
     def remove(self, *names: str) -> int:
-        """Delete the schedules of these names, or of this filter; return how many there were.
+        """Delete the named or filtered schedules, and return how many were deleted.
 
-        In the caller's transaction. Jobs that they have made stay. Raises ValueError, and deletes
-        none, if the code declares one of them.
+        Runs in the caller's transaction and keeps their jobs. Raises ValueError and deletes
+        nothing if one of the schedules is declared in code.
         """
         for name in names:
             check_text("name of a schedule", name, LONGEST_SCHEDULE)
@@ -138,10 +139,10 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
 
     @queryset_only
     def pause(self, *, by: str = "") -> int:
-        """Let these make no jobs until they are resumed; `by`: who pauses them, shown to people.
+        """Pause these schedules, and return how many were not already paused.
 
-        Ticks that pass meanwhile do not count as missed: no job is made for them later. Returns
-        how many were not paused before.
+        `by` records who paused them. Ticks during the pause do not count as missed, so no jobs
+        are created for them later.
         """
         rows, ids = self._chosen()
         return schedule_changes.pause(rows, ids, by)
@@ -153,9 +154,9 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
 
     @queryset_only
     def resume(self) -> int:
-        """Let these make jobs again, from now on. Returns how many were paused.
+        """Resume these schedules from now on, and return how many were paused.
 
-        At most 500 in a transaction, or all in the caller's.
+        Commits in batches of at most 500, unless the caller has a transaction open.
         """
         rows, ids = self._chosen()
         return schedule_changes.resume(rows, ids)
@@ -173,12 +174,12 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
     ) -> list[Dispatch]:
-        """Make a job of each of these now, beside its ticks, also of one that is paused.
+        """Dispatch an extra job for each of these schedules now, even for paused ones.
 
-        `args`, `kwargs`: each replaces the schedule's own, for this job alone.
-        `by`: who runs them, kept in the job's `meta["run_by"]`. Returns one Dispatch each, in
-        order of their names. If the last job of a schedule has not finished, the Dispatch has
-        that job, unless the schedule's overlap is "allow". Raises what a dispatch raises; then
+        `args`, `kwargs`: each replaces the schedule's own, for this job alone. `by`: who runs
+        them, kept in the job's `meta["run_by"]`. Returns one Dispatch each, in order of their
+        names. If the last job of a schedule has not finished, the Dispatch has that job, unless
+        the schedule's overlap is "allow". Raises the same errors as a dispatch, in which case
         nothing is stored.
         """
         rows, ids = self._chosen()

@@ -1,7 +1,7 @@
-"""Tell people and probes how the whole queue is: read by index, bounded, without a lock.
+"""Monitor the queues with bounded, indexed queries that take no locks.
 
-`figures` are numbers, `health` says whether they are as they should be, and `overview` is all that
-the dashboard shows.
+`figures` returns the numbers, `health` checks them against limits, and `overview` returns
+everything that the dashboard shows.
 """
 
 from django_leasequeue.monitoring.current import (

@@ -45,17 +45,16 @@ LATE = 60.0
 
 @dataclass(frozen=True, slots=True)
 class QueueFigures(AsDict):
-    """One queue now. Counts end at MOST_COUNTED + 1, which stands for more.
+    """The current state of one queue. Counts are capped at MOST_COUNTED + 1, which stands for more.
 
-    - `ready`: due, and held up by nothing but workers that are busy or absent; None if the queue is
-      paused.
-    - `waiting`: all that are pending but for those that are `blocked`.
+    - `ready`: due, and waiting only for a worker; None if the queue is paused.
+    - `waiting`: pending jobs that are not `blocked`.
     - `blocked`: those that wait for a slot of a concurrency key, a rate, a group or other jobs.
     - `oldest_ready`: the longest wait of a ready job for a worker, in seconds; None if none is
       ready. Time spent blocked or in a paused queue does not count.
-    - `workers`: live ones that take the queue.
-    - `paused_at`, `paused_by`, `reason`: of its pause; None and "" if it is not paused.
-    - `more`: the names of the counts that there may be more of.
+    - `workers`: live workers that serve the queue.
+    - `paused_at`, `paused_by`, `reason`: details of the pause; None and "" if it is not paused.
+    - `more`: the names of the counts that may be incomplete.
     """
 
     name: str
@@ -97,23 +96,25 @@ class WorkerFigures(AsDict):
         return takes(self.queues, self.exclude, queue)
 
     def as_dict(self) -> dict[str, Any]:
-        """Return it as values of JSON."""
+        """Return a JSON-serializable dict."""
         return {**AsDict.as_dict(self), "live": self.is_live}
 
 
 @dataclass(frozen=True, slots=True)
 class Figures(AsDict):
-    """The queues, workers and failures of a database at one moment.
+    """A snapshot of the queues, workers and failures in a database.
 
-    `window`: for how many seconds `failures` are counted.
-    `more_queues`, `more_workers`: how many there are that `queues` and `workers` leave out;
-    these workers are silent. `more_failures`: whether some tasks were not looked at for
-    `failures`. `oldest_ready`: of each queue with a ready job, also of those left out, for how
-    many seconds the oldest has waited. `need_workers`: these queues, and those in which a job
-    with a rate or several keys may have its turn. `stranded`: by worker that is silent or lets its
-    leases run out, how many running jobs it holds.
-
-    `takes_writes`: False of a database that is read-only, where no job can be claimed.
+    - `window`: the number of seconds that `failures` covers.
+    - `more_queues`, `more_workers`: how many entries `queues` and `workers` omit. Only silent
+      workers are omitted.
+    - `more_failures`: whether `failures` skipped some tasks.
+    - `oldest_ready`: how many seconds the oldest ready job has waited in each queue that has
+      one, including omitted queues.
+    - `need_workers`: those queues, plus queues where a job with a rate or several keys may be
+      able to start.
+    - `stranded`: the number of running jobs held by each worker that is silent or lets its
+      leases expire.
+    - `takes_writes`: False if the database is read-only, so that no job can be claimed.
     """
 
     database: str
@@ -131,16 +132,16 @@ class Figures(AsDict):
 
     @property
     def failed(self) -> int:
-        """How many jobs have failed in the window, as far as they are counted."""
+        """The number of failed jobs counted in the window."""
         return sum(one.count for one in self.failures)
 
     @property
     def failed_more(self) -> bool:
-        """Whether there may be more of them."""
+        """Whether more jobs may have failed than were counted."""
         return self.more_failures or any(one.more for one in self.failures)
 
     def as_dict(self) -> dict[str, Any]:
-        """Return them as values of JSON."""
+        """Return a JSON-serializable dict."""
         values = AsDict.as_dict(self)
         del values["oldest_ready"]  # each queue has its own
         del values["need_workers"]  # for the health check only
@@ -153,9 +154,10 @@ def figures(
     only: Collection[str] = (),
     most: int | None = None,
 ) -> Figures:
-    """Read the figures of a database: some fifteen statements, whatever its tables hold.
+    """Read a database's figures in about fifteen queries, regardless of table size.
 
-    `only`: of these queues alone; () is all. `most`: how many queues to list, or MOST_QUEUES.
+    `only`: the queues to include; () means all. `most`: how many queues to list, by default
+    MOST_QUEUES.
     """
     found, more_workers = look_at_workers(using, MOST_WORKERS)
     live = [worker for worker in found if worker.is_live]
@@ -376,7 +378,7 @@ def _longest_waits(
 
 
 def workers(using: str) -> list[WorkerFigures]:
-    """Return the workers that have a row, by name: live ones, and those silent for a day."""
+    """Return the workers sorted by name, including those silent for up to a day."""
     return look_at_workers(using)[0]
 
 
@@ -453,8 +455,8 @@ def running(using: str) -> tuple[list[RunningJob], bool]:
 class ScheduleFigures(AsDict):
     """One schedule. `state`: see Schedule.state; `late`: seconds for which a tick is overdue.
 
-    `next_tick`: when a worker is to look at it, which is its next firing unless it was
-    changed a moment ago; None if none is to come.
+    `next_tick`: when a worker will next check it, which is its next firing unless it was
+    changed a moment ago; None if no ticks remain.
     """
 
     pk: int

@@ -43,11 +43,12 @@ class Limits:
     """The limits within which a queue is healthy; a limit of None is not checked.
 
     - `max_age`: seconds for which a ready job may have waited.
-    - `max_late`: seconds for which the tick of a schedule may be overdue; ignored with `queues`.
-    - `max_failures`: jobs that may have failed for good in the last `window` seconds.
-    - `max_silent`: workers that may have vanished without a word in the last day.
-    - `queues`: judge these alone; () is all.
-    - `host`: of this host a worker must be alive.
+    - `max_late`: seconds for which the tick of a schedule may be overdue; ignored with
+      `queues`.
+    - `max_failures`: jobs that may have failed permanently in the last `window` seconds.
+    - `max_silent`: workers that may have disappeared without a clean shutdown in the last day.
+    - `queues`: check only these queues; () means all.
+    - `host`: a host that must have a live worker.
     - `need_workers`: whether each queue with ready jobs must have a live worker that takes it.
     """
 
@@ -63,11 +64,11 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class Problem(AsDict):
-    """One thing that is not as it should be.
+    """A problem found by a health check.
 
-    `kind`: "age", "schedule", "failures", "silent", "host", "workers" or "read_only". If there are
-    very many of a kind, the last one says in `data["further"]` for how many others it stands.
-    The kinds of warnings are "stranded", "no_worker", "paused" and "blocked".
+    `kind`: "age", "schedule", "failures", "silent", "host", "workers" or "read_only". If there
+    are very many of a kind, the last one says in `data["further"]` how many were omitted. The
+    kinds of warnings are "stranded", "no_worker", "paused" and "blocked".
     """
 
     kind: str
@@ -77,9 +78,9 @@ class Problem(AsDict):
 
 @dataclass(frozen=True, slots=True)
 class Health(AsDict):
-    """The problems that were found, with the figures that were judged.
+    """The problems that were found, with the figures that were checked.
 
-    `warnings`: what deserves a look, but may be intended or pass by itself. They fail no probe.
+    `warnings`: conditions that may be intentional or temporary. They don't fail the check.
     """
 
     figures: Figures
@@ -97,7 +98,7 @@ class Health(AsDict):
         return sum(problem.data.get("further", 1) for problem in self.problems)
 
     def as_dict(self) -> dict[str, Any]:
-        """Return it as values of JSON."""
+        """Return a JSON-serializable dict."""
         return {
             "status": "ok" if self.is_well else "failing",
             "problems": [problem.as_dict() for problem in self.problems],
@@ -106,7 +107,7 @@ class Health(AsDict):
 
 
 def health(using: str, limits: Limits) -> Health:
-    """Ask the database and judge by the limits."""
+    """Read the figures from the database and check them against the limits."""
     return judged(figures(using, limits.window, limits.queues), limits)
 
 
@@ -309,10 +310,10 @@ def _at_least(count: int, more: bool) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Overview(AsDict):
-    """The figures, whether they are well, what runs, what failed last, the schedules.
+    """The figures, health, running jobs, latest failures and schedules.
 
-    `more_running`: whether more jobs run than are told; `more_schedules`: how many there are
-    that `schedules` leaves out.
+    `more_running`: whether more jobs are running than are listed. `more_schedules`: how many
+    entries `schedules` omits.
     """
 
     figures: Figures
@@ -325,7 +326,7 @@ class Overview(AsDict):
     more_schedules: int = 0
 
     def as_dict(self) -> dict[str, Any]:
-        """Return it as values of JSON."""
+        """Return a JSON-serializable dict."""
         values = AsDict.as_dict(self)
         figures, judged = values.pop("figures"), values.pop("health")
         del judged["status"]
@@ -333,7 +334,7 @@ class Overview(AsDict):
 
 
 def overview(using: str, window: float = 3600.0) -> Overview:
-    """Read it all: some twenty statements, whatever the tables hold."""
+    """Read an Overview in about twenty queries, regardless of table size."""
     found = figures(using, window)
     runs, more = running(using)
     planned, more_schedules = schedules(using)

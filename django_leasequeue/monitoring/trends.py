@@ -56,7 +56,7 @@ def _plain(value: Any) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class Failures(AsDict):
-    """Jobs of one task in one queue that failed for good; at most MOST_COUNTED are counted.
+    """The permanently failed jobs of one task in one queue, counted up to MOST_COUNTED.
 
     `more`: whether there are more.
     """
@@ -70,7 +70,7 @@ class Failures(AsDict):
 def failures(using: str, window: float) -> list[Failures]:
     """Return what failed in the last `window` seconds, most failures first.
 
-    By the rows that are there: jobs that RETENTION removes at once are not counted. Two
+    Counts existing rows, so jobs that RETENTION removes at once are not counted. Two
     statements, and one more for every 200 pairs of queue and task.
     """
     return look_at_failures(using, window)[0]
@@ -135,7 +135,7 @@ class LastFailure(AsDict):
     """The newest job of a queue and task that failed; `ago`: seconds since then.
 
     `exception_class`: "" if nothing is known of the error. Its message is left out: it may
-    quote what only those should read who may see arguments.
+    quote arguments, which not every user may see.
     """
 
     queue: str
@@ -195,14 +195,14 @@ class Bar(AsDict):
     dispatched: int | None = None
 
     def as_dict(self) -> dict[str, Any]:
-        """Return it as values of JSON: without numbers unless it is counted."""
+        """Return a JSON-serializable dict, which has counts only if `counted` is true."""
         values = AsDict.as_dict(self)
         return values if values.pop("counted") else {"start": values["start"]}
 
 
 @dataclass(frozen=True, slots=True)
 class History(AsDict):
-    """Bars, oldest first. `until`: to where it is counted; None if nothing is."""
+    """The bars of a chart, oldest first. `until`: the end of the counted period, or None."""
 
     until: datetime | None
     hour: list[Bar]

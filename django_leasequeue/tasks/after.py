@@ -32,8 +32,8 @@ def chain(*stages: JobSpec | Sequence[JobSpec]) -> list[JobSpec]:
         for spec in _listed(stage):
             if not isinstance(spec, JobSpec):
                 raise TypeError(
-                    "chain() takes specs and lists of specs, not "
-                    f"{type(spec).__name__}: make one by task.spec(...)."
+                    f"chain() takes specs and lists of specs, not {type(spec).__name__}: create "
+                    "one with task.spec(...)."
                 )
             own = [copies.get(id(one), one) for one in _listed(spec.after)]
             copy = spec._replace(after=[*previous, *own]) if previous else spec

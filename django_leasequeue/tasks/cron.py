@@ -103,16 +103,16 @@ class CronLine:
         try:
             if next(iter(CronSim(self.text, _SOME_DAY)), None) is not None:
                 return
-            problem = "no day of fifty years fits it"
+            problem = "it matches no day in fifty years"
         except CronSimError as error:
             text = str(error) or "it can't be read"
             problem = text[0].lower() + text[1:]
         except Exception as error:  # such as an assertion of the parser's
             problem = f"it can't be read ({type(error).__name__})"
         raise ValueError(
-            f"{self.text!r} is no cron line that can be kept: {problem}. It takes five fields, "
-            "minute, hour, day of month, month and day of week, as in '*/10 * * * *', or six "
-            "with the second first."
+            f"{self.text!r} is not a valid cron line: {problem}. Use five fields (minute, hour, "
+            "day of month, month and day of week), as in '*/10 * * * *', or six with the "
+            "seconds first."
         )
 
 
@@ -122,7 +122,8 @@ class Interval:
     def __init__(self, text: str, anchor: datetime) -> None:
         if not (text.isascii() and text.isdigit() and 1 <= int(text) <= 3_155_760_000):
             raise ValueError(
-                f"An interval is a whole number of seconds, 1 to a century, not {text!r}."
+                "An interval must be a whole number of seconds, from 1 second to a century, "
+                f"not {text!r}."
             )
         self._step, self._anchor = timedelta(seconds=int(text)), anchor
 
@@ -167,8 +168,8 @@ def find_zone(name: str) -> ZoneInfo:
     # The name is looked for as a file, which can fail in several ways.
     except (ZoneInfoNotFoundError, ValueError, OSError, TypeError) as error:
         raise ValueError(
-            f"{name!r} is no time zone that is known here. Names are those of the IANA "
-            "database, such as 'Europe/Paris'; where the system has none, install tzdata."
+            f"{name!r} is not a known time zone. Use an IANA name such as 'Europe/Paris'. If "
+            "the system has no time zone database, install tzdata."
         ) from error
 
 

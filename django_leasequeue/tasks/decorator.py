@@ -67,7 +67,7 @@ C = TypeVar("C")
 
 
 class Task(Generic[P, R]):
-    """A function that can also be dispatched. A call runs the plain function, here and now.
+    """A function that can also be dispatched. Calling it runs the function directly.
 
     `P`: the parameters that a dispatch takes; `R`: what a call returns, which for an `async def` is
     the coroutine. The task also has the function's attributes, such as those of an admin action.
@@ -113,7 +113,7 @@ class Task(Generic[P, R]):
 
     @property
     def name(self) -> str:
-        """The registered name, which a job's row has."""
+        """The registered name, which is stored in each job's row."""
         return self.options.name
 
     def using(self, **options: Unpack[UsingKeywords]) -> "BoundTask[P]":
@@ -220,29 +220,33 @@ def task(
 ) -> Any:
     """Make a function a task: `@task`, or `@task(queue="mail", max_attempts=5)`.
 
-    `name`: the task's name in a job's row, the function's dotted path by default; `aliases`: names
-    that it had before. `queue`, `priority` (-100 to 100, larger first), `max_attempts` (runs in
-    all), `max_recoveries` (lost workers), `backoff` (see `backoff`): defaults of its jobs.
-    `atomic`: the task's writes and its success commit together. `takes_context`: the first
-    parameter is the run's context. `dedup`: an id or Dedup, or a callable of the arguments
-    that returns one. `concurrency`: a key such as "tenant:{tenant_id}", of which one job
-    runs at a time, a Concurrency for more, or a list of these. `rate`: a Rate, or a list: how many
-    jobs start in a window. `timeout`: seconds or a timedelta that a run
-    may take, by default the setting TIMEOUT, None for no limit; then JobTimeout is raised in the
-    task, and if the task goes on, its process is killed. `on_timeout`: "retry" makes that a failed
-    attempt, "fail" the job's end. `expires`: seconds or a timedelta from its dispatch after which
-    a job that has not started is cancelled.
-    `retention`: how long its finished jobs are kept, as the setting RETENTION.
-    `retry_on`: only these exceptions are retried, by default all; `discard_on`: these fail the job
-    at once. `on_success`, `on_failure`, `on_retry`: called once the job has succeeded, has failed
-    for good, or is to run again after a failed attempt; each a function of one argument, a
-    `hooks.EndedRun`, plain or `async def`, or its dotted path.
+    - `name`: the name stored in each job, by default the function's dotted path.
+    - `aliases`: the task's former names.
+    - `queue`, `priority` (-100 to 100, larger first), `max_attempts` (including the first run),
+      `max_recoveries` (lost workers), `backoff`: defaults for its jobs.
+    - `atomic`: commit the task's writes and its success together.
+    - `takes_context`: pass the run's context as the first argument.
+    - `dedup`: an id, a Dedup, or a callable that takes the task's arguments and returns either.
+    - `concurrency`: a key such as "tenant:{tenant_id}" to run one job per key at a time, a
+      Concurrency for a higher limit, or a list of these.
+    - `rate`: a Rate or a list of them, limiting how many jobs start in a window.
+    - `timeout`: how long a run may take, in seconds or as a timedelta. Defaults to the TIMEOUT
+      setting; None means no limit. The worker then raises JobTimeout in the task, and kills the
+      process if the task keeps running.
+    - `on_timeout`: "retry" counts a timeout as a failed attempt; "fail" fails the job.
+    - `expires`: cancel a job that has not started this long after its dispatch, in seconds or
+      as a timedelta.
+    - `retention`: how long to keep finished jobs, in the format of the RETENTION setting.
+    - `retry_on`: the exceptions to retry, by default all.
+    - `discard_on`: the exceptions that fail the job immediately.
+    - `on_success`, `on_failure`, `on_retry`: called after the job succeeds, fails permanently,
+      or fails an attempt that will be retried. Each is a sync or async function that takes a
+      `hooks.EndedRun`, or its dotted path.
+    - `redact`: the names of parameters to hide when a job is shown, or a function that takes a
+      name and a value and returns what to show.
+    - `schedule`: `cron(...)`, `every(...)` or a list of these, to run the task periodically.
 
-    `redact`: what people may not see of its jobs: names of parameters, or a function of a name and
-    a value that returns what to show, see docs/admin.md.
-    `schedule`: when it runs by itself: `cron(...)` or `every(...)`, or a list of such.
-
-    Raises TypeError or ValueError for an option that can't be used.
+    Raises TypeError or ValueError for an invalid option.
     """
 
     if function is not None and not callable(function):

@@ -181,7 +181,7 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
     """
     if not isinstance(spec, JobSpec):
         raise TypeError(
-            f"{type(spec).__name__} is no JobSpec: make one by task.spec(...)."
+            f"{type(spec).__name__} is not a JobSpec: create one with task.spec(...)."
         )
     task = registry.resolve(spec.task)
     registry.check_discoverable(task)
@@ -305,7 +305,7 @@ def _bind(task: TaskOptions, args: list[Any], kwargs: dict[str, Any]) -> None:
             raise
         names = " and ".join(map(repr, sorted(misplaced)))
         raise TypeError(
-            f"{error} As an option of the dispatch, {names} is given to using()."
+            f"{error} To set {names} for the dispatch, call using()."
         ) from None
 
 
@@ -467,9 +467,9 @@ _current: ContextVar[Origin | None] = ContextVar("leasequeue_origin", default=No
 def dispatched_by(origin: Origin) -> Iterator[None]:
     """Record `origin` in the jobs that are dispatched in this block: `job.dispatched_by`.
 
-    `origin`: a short text, cut to 255 characters, or a function that returns one and is
-    called by each dispatch. Of nested blocks the innermost counts. The block also covers what
-    it awaits and what it hands to `sync_to_async`, but not threads that it starts.
+    `origin`: a short text, cut to 255 characters, or a function that returns one and is called
+    by each dispatch. If blocks are nested, the innermost wins. The block also covers what it
+    awaits and what it hands to `sync_to_async`, but not threads that it starts.
     """
     before = enter(origin)
     try:

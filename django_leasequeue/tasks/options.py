@@ -182,8 +182,8 @@ class TaskOptions:
             as_dedup(self.dedup)
         if not isinstance(self.concurrency, str | Concurrency | list | tuple | None):
             raise TypeError(
-                f"The concurrency key of {self.name!r} must be a str, or with another limit "
-                f"than 1 Concurrency('key', limit=3), not {self.concurrency!r}."
+                f"The concurrency key of {self.name!r} must be a str, or a Concurrency such as "
+                f"Concurrency('key', limit=3), not {self.concurrency!r}."
             )
         keys = self.concurrency_keys
         self._set("concurrency", keys[0] if len(keys) == 1 else keys or None)
@@ -354,12 +354,14 @@ def as_schedules(
         isinstance(one, Recurrence) for one in listed
     ):
         raise TypeError(
-            f"The schedule of {task!r} is made by cron(...) or every(...), or is a "
-            f"list of such; {schedule!r} is neither."
+            f"The schedule of {task!r} must be cron(...), every(...) or a list of these, not "
+            f"{schedule!r}."
         )
     found = {one.name or task: one.called(task) for one in listed}
     if len(found) < len(listed):
-        raise ValueError(f"Two schedules of {task!r} have one name. Give each a name=.")
+        raise ValueError(
+            f"Two schedules of {task!r} have the same name. Give each its own name=."
+        )
     for one in found.values():
         try:
             bind(one.args, one.kwargs)

@@ -160,22 +160,26 @@ class Recurrence:
 
 
 def cron(text: str, tz: str | None = None, **options: Any) -> Recurrence:
-    """Run a task by a cron line: `cron("30 2 * * MON-FRI", tz="Europe/Paris")`.
+    """Run a task on a cron schedule: `cron("30 2 * * MON-FRI", tz="Europe/Paris")`.
 
-    `text`: minute, hour, day of month, month, day of week, as in crontab(5), with names,
-    `L`, `LW` and `MON#2`; six fields begin with the second. `tz`: the IANA name of the zone
-    whose clock counts; the project's TIME_ZONE unless given.
+    - `text`: minute, hour, day of month, month and day of week, as in crontab(5). Names, `L`,
+      `LW` and `MON#2` are supported. With six fields, the seconds come first.
+    - `tz`: an IANA time zone name, by default the project's TIME_ZONE.
+    - `name`: the schedule's name, by default the task's.
+    - `args`, `kwargs`: JSON values, the same for each tick. To vary them, use
+      signals.before_schedule.
+    - `queue`, `priority`, `max_attempts`, `group`, `meta`, `dedup`, `concurrency`, `rate`: see
+      `Job.objects.dispatch`.
+    - `timeout`, `expires`: as for a task; `expires` counts from the tick.
+    - `missed`: how to handle ticks that passed while no worker ran. "latest" (default) runs the
+      last one, "all" runs the last `cap` (default 100), and "none" skips any that is over a
+      minute late.
+    - `overlap`: "skip" (default) creates no job while the previous one is unfinished; "allow"
+      creates it anyway.
+    - `starts`, `ends`: aware datetimes that bound the ticks; `ends` is exclusive.
+    - `limit`: the maximum total number of jobs.
 
-    `name`: of the schedule, the task's own unless given. `args`, `kwargs`: JSON, the same for
-    each tick; see signals.before_schedule for others. `queue`, `priority`, `max_attempts`,
-    `group`, `meta`, `dedup`, `concurrency`, `rate`: see `Job.objects.dispatch`.
-    `timeout`, `expires`: as for a task; `expires` counts from the tick.
-    `missed`: of ticks that passed while no worker ran, "latest" runs the last (default), "all"
-    the last `cap` (100) of them, "none" none that is over a minute late. `overlap`:
-    "skip" (default) makes no job while the last one has not finished, "allow" does. `starts`,
-    `ends`: aware datetimes; ticks lie from `starts` on and before `ends`. `limit`: jobs in all.
-
-    Raises TypeError or ValueError for values that can't be used.
+    Raises TypeError or ValueError for invalid values.
     """
     if not isinstance(text, str):
         raise TypeError(f"A cron line must be a str, not {type(text).__name__}.")
@@ -193,15 +197,16 @@ def every(
 ) -> Recurrence:
     """Run a task at an interval: `every(minutes=10)`. Options as for `cron`, without `tz`.
 
-    Counted from `starts`, or else from the time at which the schedule was first stored: tick n is
-    n intervals after that, however late any run was. Whole seconds, at least one.
+    Counted from `starts`, or else from the time at which the schedule was first stored: tick n
+    is n intervals after that, however late any run was. The interval must be a whole number of
+    seconds, at least one. Pass it by keyword; a positional argument raises TypeError.
     """
     try:
         step = timedelta(
             weeks=weeks, days=days, hours=hours, minutes=minutes, seconds=seconds
         )
     except OverflowError:
-        raise ValueError("every() takes a century at the most.") from None
+        raise ValueError("every() takes at most a century.") from None
     if step < timedelta(seconds=1) or step.microseconds:
         raise ValueError(
             f"every() takes whole seconds, at least one, not {step.total_seconds():g} s."

@@ -46,7 +46,7 @@ def as_redact(task: str, value: Any, signature: inspect.Signature) -> Redact | N
     for name in names:
         if name not in known and inspect.Parameter.VAR_KEYWORD not in kinds:
             raise ValueError(
-                f"redact of {task!r} names {name!r}, which is no parameter of it. There are "
+                f"redact of {task!r} names {name!r}, which is not one of its parameters: "
                 f"{', '.join(sorted(known))}."
             )
     return names or None
@@ -60,7 +60,7 @@ def _check_call(task: str, function: Callable[..., Any]) -> None:
     except TypeError as error:
         raise TypeError(
             f"redact of {task!r} is called with the name and the value of an argument. "
-            f"{function!r} can't be: {error}."
+            f"{function!r} does not accept them: {error}."
         ) from None
 
 

@@ -44,7 +44,7 @@ def register(options: TaskOptions) -> None:
         known = _tasks.get(name)
         if known is not None and _differ(known, options):
             raise ValueError(
-                f"Two tasks want the name {name!r}: {_two(known, options)}. "
+                f"Two tasks have the name {name!r}: {_two(known, options)}. "
                 + (
                     "Give one of them another name=."
                     if options.adapter is None
@@ -56,8 +56,8 @@ def register(options: TaskOptions) -> None:
         for schedule in rival.schedule:
             if schedule.name in wanted and _differ(rival, options):
                 raise ValueError(
-                    f"Two tasks want a schedule of the name {schedule.name!r}: "
-                    f"{_two(rival, options)}. Give one another name=."
+                    f"Two tasks declare a schedule named {schedule.name!r}: "
+                    f"{_two(rival, options)}. Give one of them another name=."
                 )
     for name in (options.name, *options.aliases):
         _tasks[name] = options
@@ -113,10 +113,11 @@ def resolve(task: Any) -> TaskOptions:
     if not isinstance(options, TaskOptions):
         if hasattr(task, "using") and hasattr(task, "spec"):
             raise TypeError(
-                f"{task!r} is no task. Pass the task itself, and its options by name beside it."
+                f"{task!r} is not a task. Pass the task itself, and its options as keyword "
+                "arguments."
             )
         raise TypeError(
-            f"{task!r} is no task. Decorate the function with @task and pass it, or pass its "
+            f"{task!r} is not a task. Decorate the function with @task and pass it, or pass its "
             "registered name."
         )
     return options
@@ -180,9 +181,9 @@ def load() -> list[str]:
     autodiscover()
     if not _tasks:
         raise ImproperlyConfigured(
-            "There is no task that a worker could run. It looks for functions with @task in "
-            "the 'tasks' module of each app in INSTALLED_APPS, and in the modules that "
-            "LEASEQUEUE['TASK_MODULES'] lists."
+            "No tasks were found. Workers look for functions with @task in the 'tasks' module "
+            "of each app in INSTALLED_APPS, and in the modules that LEASEQUEUE['TASK_MODULES'] "
+            "lists."
         )
     return names()
 

@@ -320,10 +320,10 @@ def describe_type(kind: type) -> str:
 _HINTS = (
     (Enum, "use its .value"),
     (Promise, "use str(value)"),
-    (LazyObject, "use the id of what it stands for, and fetch it in the task"),
+    (LazyObject, "use the id of the underlying object, and fetch it in the task"),
     (Model, "use its primary key, and fetch it in the task"),
     ((QuerySet, Manager), "use a list of primary keys"),
-    (HttpRequest, "use what the task needs of it"),
+    (HttpRequest, "use only the values that the task needs"),
     (UUID, "use str(value)"),
     (Decimal, "use str(value)"),
     (PurePath, "use str(value)"),

@@ -27,11 +27,11 @@ class Captured(list[Job]):
 def capture_jobs(
     *, on_commit: bool = True, using: str | None = None
 ) -> Iterator[Captured]:
-    """Yield a list that has, after the block, the jobs that were dispatched in it.
+    """Yield a list that is filled, when the block ends, with the jobs dispatched in it.
 
-    In a TestCase nothing is ever committed. So at the end of the block what it gave to
-    `transaction.on_commit` is called, as a commit would, and what that dispatches is captured
-    too; not with `on_commit=False`. `using`: the jobs' alias.
+    A TestCase never commits, so this calls the block's `transaction.on_commit` callbacks at its
+    end and captures their jobs too. Pass `on_commit=False` to skip them. `using` is the
+    database alias.
     """
     alias = using or router.db_for_write(Job)
     jobs, captured = Job.objects.using(alias), Captured()
@@ -51,13 +51,15 @@ def assert_dispatched(
     using: str | None = None,
     **columns: Any,
 ) -> Any:
-    """Fail unless the task was dispatched; return its newest such job, None for `times=0`.
+    """Assert that the task was dispatched. Return the newest match, or None for `times=0`.
 
-    `task`: the task or one of its names. `args`, `kwargs`: its arguments, compared by name with
-    defaults filled in; any unless given. `times`: how often; at least once unless given. `jobs`:
-    those to look at, such as what capture_jobs() yields; all in the table unless given.
-    `columns`: values of the job's row, such as `queue="mail"` or `dedup_id="order:7"`; TypeError
-    for a column that does not exist.
+    - `task`: the task or one of its names.
+    - `args`, `kwargs`: the expected arguments, compared by name with defaults filled in. If
+      omitted, any arguments match.
+    - `times`: the expected number of jobs, by default at least one.
+    - `jobs`: the jobs to search, such as the list from capture_jobs(). By default, all jobs.
+    - `columns`: expected column values, such as `queue="mail"` or `dedup_id="order:7"`. An
+      unknown column raises TypeError.
     """
     options = registry.resolve(task)
     _check_columns(columns)
@@ -79,9 +81,8 @@ def assert_dispatched(
     if len(found) != times if times is not None else not found:
         often = "" if times is None else f" {times} times but {len(found)}"
         raise AssertionError(
-            f"{options.name} was not dispatched{often}"
-            f"{_told(args, kwargs, columns)}. Of its jobs there are:\n"
-            + ("\n".join(map(_line, mine)) or "none")
+            f"{options.name} was not dispatched{often}{_told(args, kwargs, columns)}. Its jobs "
+            "are:\n" + ("\n".join(map(_line, mine)) or "none")
         )
     return found[-1] if found else None
 
@@ -135,13 +136,13 @@ def assert_idempotent(
     ignore: Iterable[str] = (),
     using: str | None = None,
 ) -> Any:
-    """Fail unless a second run of the task's job does no further harm; return the job.
+    """Assert that running the task's job a second time changes nothing. Return the job.
 
-    The worker dies just before it stores that the first run has ended, and the job runs again,
-    as it happens in production. After the second run, every row of every model must be as it was
-    after the first, and no further mail may have been sent. Recorded steps are not repeated, and
-    what the first run of an atomic task did is undone. `ignore`: what may differ, as "shop.Order"
-    or "shop.Order.updated_at". Other jobs stay as they are.
+    Simulates a worker that dies just before it stores the first run's outcome, so the job runs
+    again as it would in production. After the second run, every row of every model must be as
+    it was after the first, and no further mail may have been sent. Recorded steps are not
+    repeated, and what the first run of an atomic task did is undone. `ignore`: what may differ,
+    as "shop.Order" or "shop.Order.updated_at". Other jobs stay as they are.
     """
     alias = using or router.db_for_write(Job)
     ignored = frozenset(ignore)
@@ -164,7 +165,7 @@ def assert_idempotent(
     differences = _differences(was, now)
     if differences:
         raise AssertionError(
-            f"A second run of {options.name} changes what the first has done:\n"
+            f"A second run of {options.name} changed the effects of the first:\n"
             + "\n".join(differences)
         )
     return job

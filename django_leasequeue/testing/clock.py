@@ -48,11 +48,11 @@ class Clock:
 
 @contextmanager
 def moving_clock(*, using: str | None = None) -> Iterator[Clock]:
-    """Yield a clock that `move(seconds)` moves on, for this thread and the length of the block.
+    """Yield a clock that you advance with `move(seconds)`, for this thread and this block.
 
-    It is the clock of jobs alone: by it they are due, their leases end, windows of dedup ids
-    are over, and their times are stored. Neither Python's clock nor the database's is
-    changed. In a block within the block, it is the same clock. `using`: the jobs' alias.
+    The clock controls only the queue's due times, leases, dedup windows and stored timestamps.
+    Python's clock and the database's are unchanged. Nested blocks share one clock. `using` is
+    the database alias.
     """
     alias = using or router.db_for_write(Job)
     connection = connections[alias]

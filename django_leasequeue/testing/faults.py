@@ -44,26 +44,30 @@ class Fault:
     def passed(self) -> str:
         """The points that runs have reached, as a text for the error message."""
         points = ", ".join(map(repr, self._points))
-        return f"They came by {points}" if points else "There was no such run at all"
+        return f"They came by {points}" if points else "There was no matching run"
 
 
 def simulate_crash(*, after: str = RUN, task: Any = None, times: int = 1) -> Any:
-    """Let the worker die in a run of run_jobs(), within the block.
+    """Simulate a worker crash during run_jobs() within the block.
 
-    `after`: "start", when the job is claimed and its task not yet called; "run", when the task has
-    returned, which is then not stored; or the name of a step, which is recorded. The job runs
-    again, as when a supervisor sees its child die: what the task has committed stays done, and
-    its recorded steps too. `task`: only in runs of this one. `times`: in so many runs, the
-    first. Fails at the block's end if it has not happened.
+    - `after`: when to crash. "start" is after the claim, before the task is called. "run" is
+      after the task returns, before its outcome is stored. A step's name is after that step is
+      recorded.
+    - `task`: crash only in runs of this task.
+    - `times`: how many runs to crash, starting with the first.
+
+    The job then runs again, as after a real crash. Committed writes and recorded steps are
+    kept. The test fails at the end of the block if the crash did not happen.
     """
     return _simulated(Fault("a crash", after, task, times))
 
 
 def simulate_lost_lease(*, after: str = START, task: Any = None, times: int = 1) -> Any:
-    """Let a run of run_jobs() lose its lease, within the block: its worker was away too long.
+    """Simulate a lost lease during run_jobs() within the block.
 
-    The run goes on: `context.lease_lost` is True, `context.check()` raises JobRunAborted, and
-    whatever it yields is refused; then the job runs again. For the rest see simulate_crash().
+    The run continues, but `context.lease_lost` is True, `context.check()` raises JobRunAborted,
+    and the outcome is discarded. The job then runs again. The arguments are those of
+    simulate_crash().
     """
     return _simulated(Fault("a lost lease", after, task, times))
 
@@ -77,8 +81,8 @@ def _simulated(fault: Fault) -> Iterator[Fault]:
         _active.remove(fault)
     if fault.happened < fault.times:
         raise AssertionError(
-            f"Of {fault.times} times, {fault} has happened {fault.happened} times: no run of "
-            f"run_jobs() in the block has come to that point. {fault.passed}."
+            f"Expected {fault} {fault.times} time(s), but it happened {fault.happened} time(s): "
+            f"run_jobs() did not reach that point often enough in the block. {fault.passed}."
         )
 
 

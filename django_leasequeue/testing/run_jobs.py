@@ -58,8 +58,8 @@ CRASHED = "crashed"
 class Ran(NamedTuple):
     """One run. `job`: its row afterwards, None if it was removed as it ended.
 
-    `word`: "succeeded", "failed", "to be retried", "snoozed", "cancelled", "given back",
-    "lost" (its lease was), or "crashed" (its worker).
+    `word`: "succeeded", "failed", "to be retried", "snoozed", "cancelled", "given back", "lost"
+    (the lease was lost), or "crashed" (the worker crashed).
     """
 
     job_id: int
@@ -78,22 +78,22 @@ def run_jobs(
     limit: int = 1000,
     using: str | None = None,
 ) -> list[Ran]:
-    """Run all jobs that are due, and those that these dispatch; return the runs, in order.
+    """Run all jobs that are due, and any that they dispatch; return the runs, in order.
 
-    Each job is claimed, run in this thread and settled by the statements of a worker, in the
-    transaction at hand if there is one, as in a TestCase. Arguments and results go through JSON.
-    Each run has the language and the time zone of the settings, and what it sets in its context is
-    gone at its end.
+    Each job is claimed, run in this thread and settled with the same SQL that a worker uses, in
+    the current transaction if there is one, as in a TestCase. Arguments and results go through
+    JSON. Each run has the language and the time zone of the settings, and what it sets in its
+    context is gone at its end.
 
-    - `through`: let so much time go by, in seconds or as a timedelta, from one job that is due to
-      the next, so that retries and delayed jobs are run in their turn; see also moving_clock().
-    - `schedules`: whether schedules make jobs, those that the code declares and those in the table;
-      they count from the first call.
-    - `queues`, `exclude`: as of runjobs, or lists; ValueError if none of them is known.
-    - `raises`: whether to raise JobFailed, with the task's traceback, for the first job that has
-      failed for good, once all have run.
-    - `limit`: fail after so many runs.
-    - `using`: the jobs' alias.
+    - `through`: advance the clock by this much (seconds or a timedelta), running retries and
+      delayed jobs as they become due; see also moving_clock().
+    - `schedules`: whether schedules create jobs, both those declared in code and those in the
+      table; their ticks count from the first call.
+    - `queues`, `exclude`: as for runjobs, or lists; ValueError if none of them is known.
+    - `raises`: whether to raise JobFailed, with the task's traceback, for the first job that
+      has failed permanently, once all have run.
+    - `limit`: fail after this many runs.
+    - `using`: the database alias.
     """
     alias = using or router.db_for_write(Job)
     registry.autodiscover()
@@ -106,8 +106,8 @@ def run_jobs(
         while (job := worker.next(clock, ends)) is not None:
             if len(worker.ran) >= limit:
                 raise AssertionError(
-                    f"After {limit} runs there is still more to do; the next is of "
-                    f"{job.task}. Does each run dispatch another?"
+                    f"Jobs are still due after {limit} runs; the next is a job of {job.task}. "
+                    "Does each run dispatch another?"
                 )
             worker.run(job)
         clock.ahead = ends

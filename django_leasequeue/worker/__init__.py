@@ -12,17 +12,17 @@ from django_leasequeue.exceptions import JobNotRunnable
 
 
 def run_job(job_id: int, *, using: str | None = None) -> str:
-    """Run the pending job of this id here and now, and return how that has ended.
+    """Run one pending job in this process, wait for it, and return how the run ended.
 
-    Whether it is due or not, and also if its queue is paused. It is claimed, so that no
-    worker runs it as well, its lease is renewed, and its outcome is stored: an attempt like
-    any other. If it is to be retried, a worker does that. The call waits for the run's end.
+    The job runs even if it is not due or its queue is paused. This is a normal attempt: the
+    call claims the job, renews its lease and stores its outcome. Retries are left to workers.
+    The work happens in other threads, so the caller's connections are unaffected. `using` is
+    the database alias.
 
-    `using`: the database's alias. Returns "succeeded", "failed", "to be retried", "snoozed",
-    "cancelled", "lost" (the lease was, so that the outcome does not count) or "given back"
-    (a signal has ended the run). Raises JobNotRunnable for a job that is not pending,
-    RuntimeError in a transaction, or if autocommit is off, and TypeError for what is no id.
-    Everything is done in other threads, so the caller's connections stay as they are.
+    Returns "succeeded", "failed", "to be retried", "snoozed", "cancelled", "lost" (the lease
+    was lost, so the outcome does not count) or "given back" (a signal ended the run). Raises
+    JobNotRunnable if the job is not pending, RuntimeError inside a transaction or with
+    autocommit off, and TypeError if the id is not an int.
     """
     # Here, since this module may be imported before the models can be.
     from django_leasequeue.worker import in_process

@@ -97,7 +97,7 @@ class JobContext(DjangoContext):
 
     @property
     def task_result(self) -> Any:
-        """The job as a django.tasks.TaskResult, of a task that Django's decorator has made.
+        """The job as a django.tasks.TaskResult, for tasks defined with Django's decorator.
 
         Its times and workers are read from the job's row when one of them is asked for.
         """
@@ -105,7 +105,7 @@ class JobContext(DjangoContext):
         if made is None:
             if self.task is None or self.task.adapter is None:
                 raise AttributeError(
-                    "Only tasks of django.tasks have a task_result. This one's job is "
+                    "Only tasks of django.tasks have a task_result. Read this job with "
                     f"Job.objects.get(pk={self.job_id})."
                 )
             made = self.task.adapter.result_of(self._job, self.database)
@@ -119,7 +119,7 @@ class JobContext(DjangoContext):
 
     @property
     def attempt(self) -> int:
-        """The number of this run, from 1. A run whose worker was lost had the same one."""
+        """The attempt number, starting at 1. Recovery from a lost worker does not increase it."""
         return self._job.attempts + 1
 
     @property
@@ -138,12 +138,12 @@ class JobContext(DjangoContext):
 
     @property
     def meta(self) -> dict[str, Any]:
-        """What the dispatch gave as `meta`."""
+        """The `meta` that was passed to the dispatch."""
         return serialization.load(self._job.meta)
 
     @property
     def deadline(self) -> float | None:
-        """When the run has taken its `timeout`, by django_leasequeue.clock.now().
+        """When the run times out, on the clock of django_leasequeue.clock.now().
 
         Be done by then: a success that comes later counts as timed out. None: no timeout.
         """
@@ -151,7 +151,7 @@ class JobContext(DjangoContext):
 
     @property
     def stopping(self) -> bool:
-        """Whether the worker is about to stop: end soon, or the job is given back."""
+        """Whether the worker is shutting down. It releases jobs that don't finish in time."""
         return self._is_stopping()
 
     @property
@@ -171,11 +171,11 @@ class JobContext(DjangoContext):
 
     @property
     def cancel_requested(self) -> bool:
-        """Whether this job is to be cancelled; known within about a second of the request."""
+        """Whether cancellation was requested; known within about a second of the request."""
         return self._cancel_requested
 
     def check(self) -> None:
-        """Raise JobRunAborted if the lease is lost, JobCancelled if the job is to be cancelled.
+        """Raise JobRunAborted if the lease is lost, JobCancelled if cancellation was requested.
 
         Cheap: call it before side effects.
         """
@@ -186,13 +186,14 @@ class JobContext(DjangoContext):
             raise JobCancelled(self.job_id)
 
     def progress(self, done: float, total: float | None = None, text: str = "") -> None:
-        """Tell how far the run has come: `done` of `total`, and a few words.
+        """Report the run's progress: `done` out of `total`, and a short text.
 
-        Stored in `job.progress` as {"done", "total", "text"}, seen at once, even of an atomic
-        task; at most once a second, the newest each time, and the last one with the run's
-        outcome. Never waits for the database. What the task's `redact` hides of the arguments
-        is left out of the words, and what is too long or can't be stored is cut out. Raises
-        TypeError for what is no number.
+        The worker stores the latest report in `job.progress` as {"done", "total", "text"}, at
+        most once a second, and the last one with the outcome. Stored reports are visible
+        immediately, even for an atomic task. This call never waits for the database.
+
+        Redacted arguments and unstorable characters are removed from the text, and a long text
+        is shortened. Raises TypeError if `done` or `total` is not a number.
         """
         text = redactor(self._job)(str(text))
         said = {
@@ -207,9 +208,10 @@ class JobContext(DjangoContext):
     def predecessors(self) -> list[dependencies.Predecessor]:
         """Read `id`, `status` and `result` of the jobs that this one follows.
 
-        In the order of `after`; those of a group by id. If one was changed by hand since this
-        job's wait ended, it raises Snooze while that one runs again, and NoResult if it has no
-        result any more, unless `even_if_failed` was given.
+        They come in the order of `after`, and by id within a group. A predecessor may have been
+        changed manually since this job became ready. This method then raises Snooze while the
+        predecessor runs again, or NoResult if it no longer has a result, unless
+        `even_if_failed` was given.
         """
         model = apps.get_model("leasequeue", "Job")
         using = self.database or router.db_for_write(model)
@@ -230,14 +232,15 @@ class JobContext(DjangoContext):
     def step(
         self, name: str, func: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Call the function once, whatever happens to the run; return what it returned.
+        """Call the function as a named step, record its result, and return it.
 
-        That is recorded, under this name, before the call returns. If the job is run again,
-        by a retry or because its worker was lost, what is recorded is returned and nothing
-        called. Names are those of one run, of nested steps too. See docs/steps.md.
+        If the job runs again after a retry or a lost worker, a recorded step returns its stored
+        result without calling the function. Names must be unique within a run, including nested
+        steps. See docs/steps.md.
 
-        Raises what the function raises, after which the step has not taken place; TypeError
-        or ValueError if it returns what is not small JSON; StepRefused; and as check() does.
+        If the function raises, the exception propagates and nothing is recorded. Raises
+        TypeError or ValueError if the result is not a small JSON value. Can also raise
+        StepRefused and the exceptions of check().
         """
         return self._steps.run(name, func, args, kwargs)
 
@@ -249,7 +252,7 @@ class JobContext(DjangoContext):
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> T:
-        """See step(). The function may be `async def` or plain; a thread runs a plain one."""
+        """Async version of step(). It accepts async functions, and runs sync ones in a thread."""
         return await self._steps.arun(name, func, args, kwargs)
 
     @property

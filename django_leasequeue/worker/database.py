@@ -285,10 +285,9 @@ class DatabaseRetry:
 # --- What must hold before a worker starts
 
 IN_TRANSACTION = (
-    "can't be called in a transaction: jobs are run and settled in others, which can't see "
-    "what is not committed. In a test, run_jobs() of django_leasequeue.testing runs jobs in "
-    "its transaction; one that calls this is a TransactionTestCase, and runjobs needs "
-    "--in-process there."
+    "can't be called in a transaction: jobs run on other connections, which can't see "
+    "uncommitted data. In a test, use run_jobs() of django_leasequeue.testing, which runs jobs "
+    "in the test's transaction. Or use a TransactionTestCase, where runjobs needs --in-process."
 )
 
 

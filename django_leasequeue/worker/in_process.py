@@ -294,28 +294,28 @@ def run(job_id: int, using: str | None) -> str:
 def _why_not(row: Any, database: str) -> str:
     """Return why the job could not be claimed, for people."""
     if row is None:
-        return f"there is none in database {database!r}"
+        return f"it does not exist in database {database!r}"
     if row.status == Status.RUNNING:
         until = local_time(row.processing_until)
         if Job.objects.using(database).expired().filter(pk=row.pk).exists():
             return (
-                f"{row.worker} had it, on a lease that ended at {until}; the next worker "
-                "that looks recovers it"
+                f"the lease of {row.worker} ended at {until}; the next worker to poll will "
+                "recover the job"
             )
-        return f"{row.worker} has it, on a lease until {until}"
+        return f"{row.worker} holds its lease until {until}"
     if row.has_expired:
         return f"it expired at {local_time(row.expires_at)}"
     if row.status != Status.PENDING:
         return f"it has ended: {row.status}, {local_time(row.finished_at)}"
     if row.blocked in GROUP_WAITS:
-        return f"jobs of the group {row.after_group!r} wait or run"
+        return f"jobs of the group {row.after_group!r} are still pending or running"
     if row.blocked == AWAITS_JOBS:
         return "it waits for the jobs that it follows"
     if reached := _reached_limit(row):
         return reached
     if _is_blocked(row):
-        return "it waits for others to end"
-    return "somebody has its row locked, such as a transaction that is not committed"
+        return "it waits for other jobs to finish"
+    return "another transaction has its row locked"
 
 
 def _is_blocked(row: Any) -> bool:
@@ -330,13 +330,13 @@ def _reached_limit(row: Any) -> str | None:
     limits = limits_of(row)
     for rate, opens in lines.used_up_rates(jobs, limits).items():
         return (
-            f"of its rate key {rate.key!r} at most {rate.limit} may start in {rate.per:g} s, "
-            f"the next at {local_time(opens)}"
+            f"its rate key {rate.key!r} allows {rate.limit} start(s) in {rate.per:g} s; the "
+            f"next is possible at {local_time(opens)}"
         )
     for key, limit, per in limits:
         if per is None and len(holders := slots.holders(jobs, key)) >= limit:
             return (
-                f"of its concurrency key {key!r} at most {limit} may run at a time, and it is "
-                f"the turn of job {', '.join(map(str, holders))}"
+                f"its concurrency key {key!r} allows {limit} at a time, and it is the turn of "
+                f"job {', '.join(map(str, holders))}"
             )
     return None

@@ -67,9 +67,7 @@ class WorkerOptions:
                 raise WrongOption(name, f"must be at least 1, not {number}.")
             most = MOST.get(name.upper())
             if number is not None and most is not None and number > most:
-                raise WrongOption(
-                    name, f"must be at most {most:,}: no machine bears {number:,}."
-                )
+                raise WrongOption(name, f"must be at most {most:,}, not {number:,}.")
         if not self.shutdown_timeout >= 0:
             raise WrongOption(
                 "shutdown_timeout",

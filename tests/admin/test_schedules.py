@@ -148,7 +148,7 @@ def test_a_dedup_id_is_given_as_to_a_dispatch(admin_client):
 @pytest.mark.parametrize(
     "values, why",
     [
-        ({"expression": "0 0 31 2 *"}, "no cron line that can be kept"),
+        ({"expression": "0 0 31 2 *"}, "not a valid cron line"),
         ({"expression": "@daily"}, "wrong number of fields"),
         ({"kind": "every", "expression": "soon"}, "whole number of seconds"),
         ({"tz": "Mars/Base"}, "no time zone"),

@@ -146,7 +146,7 @@ def test_in_async_code_and_on_a_choice_of_jobs_alone():
         ({}, TypeError, "Say what to change: priority, queue, delay"),
         ({"priority": 101}, ValueError, "between -100 and 100"),
         ({"priority": "high"}, TypeError, "priority must be an int"),
-        ({"queue": "*"}, ValueError, "no queue"),
+        ({"queue": "*"}, ValueError, "not a valid queue name"),
         ({"queue": "é" * 101}, ValueError, "101 characters"),
         ({"max_attempts": 0}, ValueError, "at least 1"),
         ({"delay": -1}, ValueError, "at least 0"),

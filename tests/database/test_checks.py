@@ -98,7 +98,7 @@ def test_w115_pending_jobs_of_a_task_that_is_gone():
     JobFactory(task="shop.tasks.ended", succeeded=True)
     [message] = asked()
     assert ids([message]) == ["W115"]
-    assert ", 4 are of the task 'shop.tasks.gone'" in message.msg
+    assert "has 4 pending job(s) of the unknown task 'shop.tasks.gone'" in message.msg
     assert f"; job {first.pk} is one." in message.msg
     assert "--task shop.tasks.gone" in message.hint
 
@@ -124,7 +124,10 @@ def test_w116_arguments_that_no_longer_bind():
         JobFactory(task=narrower.name, args=[], kwargs={}, failed=True)
         [message] = asked()
     assert ids([message]) == ["W116"]
-    assert f"2 of the task {narrower.name!r}" in message.msg
+    assert (
+        f"2 pending job(s) with arguments that the task {narrower.name!r}"
+        in message.msg
+    )
     assert f"job {first.pk} " in message.msg and "Arguments don't fit" in message.msg
 
 
@@ -134,7 +137,7 @@ def test_w116_columns_that_are_no_arguments():
     with temporary_task(wrong) as wrong:
         JobFactory(task=wrong.name, args={"a": 1}, kwargs={})
         [message] = asked()
-    assert ids([message]) == ["W116"] and "no JSON list" in message.msg
+    assert ids([message]) == ["W116"] and "must be a JSON list" in message.msg
 
 
 def test_stale_jobs_are_not_told_where_modules_are_missing():

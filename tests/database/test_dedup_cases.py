@@ -233,7 +233,7 @@ def test_043_extend_of_a_job_without_a_window_changes_nothing():
 @pytest.mark.parametrize("flags", [{"extend": True}, {"postpone": True}])
 def test_043_flags_without_what_they_need_are_refused(flags):
     """extend without a ttl, postpone without replace."""
-    with pytest.raises(ValueError, match=r"needs a ttl|goes with replace"):
+    with pytest.raises(ValueError, match=r"needs a ttl|needs replace"):
         Dedup("k", **flags)
 
 

@@ -280,7 +280,7 @@ def test_passing_trouble_outside_that_stays(trouble, way, dispatch):
         time_limit(0.3),
         time_of_reruns(),
         always as refused,
-        pytest.raises(DispatchConflict, match="others were in the way") as caught,
+        pytest.raises(DispatchConflict, match="timed out waiting for a lock") as caught,
     ):
         dispatch(dedup, 3, 4)
     assert len(refused) > 1

@@ -117,7 +117,7 @@ def test_a_run_that_does_not_succeed(error, attempts, word, status):
 @pytest.mark.parametrize(
     ("given", "why"),
     [
-        ({"leased": True}, "another worker has it, on a lease until {until}."),
+        ({"leased": True}, "another worker holds its lease until {until}."),
         (
             {"expired": True},
             "another worker had it, on a lease that ended at {until}; the next worker that "
@@ -126,7 +126,7 @@ def test_a_run_that_does_not_succeed(error, attempts, word, status):
         ({"succeeded": True}, "it has ended: succeeded, {until}."),
         ({"failed": True}, "it has ended: failed, {until}."),
         ({"cancelled": True}, "it has ended: cancelled, {until}."),
-        ({"blocked": 9}, "it waits for others to end."),
+        ({"blocked": 9}, "it waits for other jobs to finish."),
     ],
     ids=str,
 )
@@ -150,7 +150,9 @@ def test_a_job_that_is_not_pending(given, why):
 def test_a_job_that_waits_for_a_group():
     JobFactory(group="import")
     job = tasks.add.using(after_group="import").dispatch(1, 2).job
-    with pytest.raises(JobNotRunnable, match="jobs of the group 'import' wait or run"):
+    with pytest.raises(
+        JobNotRunnable, match="jobs of the group 'import' are still pending or running"
+    ):
         run_job(job.pk)
 
 
@@ -165,7 +167,7 @@ def test_a_job_that_there_is_not():
     gone = JobFactory()
     gone_pk = gone.pk
     gone.delete()
-    with pytest.raises(JobNotRunnable, match="there is none in database 'default'"):
+    with pytest.raises(JobNotRunnable, match="it does not exist in database 'default'"):
         run_job(gone_pk)
 
 

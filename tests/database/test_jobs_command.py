@@ -77,7 +77,7 @@ def test_list_by_search_state_and_time(jobs, monkeypatch):
         found = jobs("list", option, "--json").json
         assert [one["id"] for one in found] == [job.pk for job in wanted], option
     assert jobs("list", "--until=midnight", "--json").json[-1]["id"] == old.pk
-    assert "is no time" in jobs("list", "--since=soon").err
+    assert "is not a valid time" in jobs("list", "--since=soon").err
     assert jobs("retry", "--since=1d", "--yes", "--json").json["retried"] == [new.pk]
 
 
@@ -432,7 +432,7 @@ def test_a_change_that_makes_no_sense(jobs, words, says):
 
 @pytest.mark.parametrize(
     ("word", "says"),
-    [("--args=[1", "is no JSON"), ("--run-at=soon", "'soon' is no time")],
+    [("--args=[1", "is no JSON"), ("--run-at=soon", "'soon' is not a valid time")],
 )
 def test_a_change_that_can_t_be_read(jobs, word, says):
     assert says in jobs("change", 7, word).err
@@ -578,8 +578,8 @@ def test_what_makes_no_sense(jobs, monkeypatch, verb):
     before = row(job)
     monkeypatch.setattr(sys, "stdin", io.StringIO())
     for words, why in [
-        ([job.pk], "nobody to ask: add --yes"),
-        ([job.pk, "--json"], "nobody to ask: add --yes"),
+        ([job.pk], "without a terminal: add --yes"),
+        ([job.pk, "--json"], "without a terminal: add --yes"),
         (["--yes"], "Name jobs by their ids"),
         (["--queue=q", "--limit=10001"], "at most 10,000 jobs"),
         ([1, 2, "--limit=1"], "More ids are named"),
@@ -721,7 +721,7 @@ def test_a_schedule_from_put_to_remove(jobs):
         ("run s --args=[1]", 1, "don't fit"),
         ("put t --every=1h", 2, "needs --task"),
         ("put t --task=gone --every=1h", 2, "No task is registered"),
-        ("put t --task=tests.tasks.add --cron=x", 2, "no cron line"),
+        ("put t --task=tests.tasks.add --cron=x", 2, "not a valid cron line"),
         ("put t --task=tests.tasks.add --every=1h --options=[]", 2, "JSON object"),
         ("--limit=0", 2, "at least 1"),
     ],

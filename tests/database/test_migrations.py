@@ -378,7 +378,7 @@ def test_188_dispatch_says_what_to_migrate(damage):
             with pytest.raises(DatabaseError) as info:
                 dispatch(Job.objects.using(using))
             [note] = info.value.__notes__
-            assert "are missing or not those of this version" in note
+            assert "are missing or don't match this version" in note
             assert f"'manage.py migrate {APP} --database other'" in note
 
 
@@ -390,7 +390,7 @@ def test_188_a_command_says_once_what_to_migrate():
             cursor.execute("DROP TABLE leasequeue_job")
         with pytest.raises(CommandError) as info:
             call_command("jobs", "why", "7", database=using)
-    assert str(info.value).count("are missing or not those of this version") == 1
+    assert str(info.value).count("are missing or don't match this version") == 1
 
 
 def test_other_errors_say_nothing_of_migrations():

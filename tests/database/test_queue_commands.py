@@ -97,7 +97,11 @@ def test_one_database(said):
 @pytest.mark.parametrize("command", ["pausequeue", "resumequeue"])
 def test_what_can_not_be_done_is_an_error(said, command):
     """The process then exits with 1."""
-    for name, why in [("", "empty"), ("*", "is no queue"), ("x" * 101, "100")]:
+    for name, why in [
+        ("", "empty"),
+        ("*", "is not a valid queue name"),
+        ("x" * 101, "100"),
+    ]:
         with pytest.raises(CommandError, match=why) as caught:
             said(command, name)
         assert caught.value.returncode == 1

@@ -367,7 +367,7 @@ def test_the_admin_shows_limits_and_the_wait(admin_client):
 def test_run_job_counts_and_keeps_the_limit():
     first, second = dispatch(2)
     assert run_job(second) == "succeeded"
-    with pytest.raises(JobNotRunnable, match="'k' at most 1 may start in 3600 s"):
+    with pytest.raises(JobNotRunnable, match="'k' allows 1 start.* in 3600 s"):
         run_job(first)
 
 
@@ -405,5 +405,7 @@ def test_usual_mistakes_get_a_hint():
         add.using(concurrency=3).dispatch(1, 2)
     with pytest.raises(TypeError, match=r"rate_limit.*'rate'"):
         add.using(rate_limit="10/m")
-    with pytest.raises(TypeError, match=r"add.using\(...\) is no task. Pass the task"):
+    with pytest.raises(
+        TypeError, match=r"add.using\(...\) is not a task. Pass the task"
+    ):
         Schedule.objects.put("sum", add.using(queue="slow"), every(hours=1))

@@ -194,7 +194,9 @@ def test_the_holder_of_its_id_keeps_it(hold):
     old, new = taken_over(hold=hold)
     before = table()
     assert parts(chosen(old).retry()) == {"conflicts": {old.pk: new.pk}}
-    with pytest.raises(RetryRefused, match=f"job {new.pk} has its dedup id") as caught:
+    with pytest.raises(
+        RetryRefused, match=f"job {new.pk} now holds its dedup id"
+    ) as caught:
         old.retry()
     assert caught.value.holder_id == new.pk
     assert table() == before

@@ -91,24 +91,27 @@ def drain_here(capsys):
         (["--shutdown-timeout=-1"], "--shutdown-timeout must be 0 or more seconds"),
         (["--queues=a,a"], "--queues and --exclude: A queue is named twice"),
         (["--queues=a", "--exclude=a"], "--queues and --exclude: Both taken and"),
-        (["--in-process", "--reload"], "--reload starts child processes"),
+        (["--in-process", "--reload"], "--reload restarts child processes"),
         (["--in-process", "--processes=2"], "--processes=2 starts child processes"),
-        (["--drain", "--reload"], "--reload is for a worker that goes on"),
-        (["--job=1", "--drain"], "--drain is not for --job, which runs one job"),
-        (["--job=1", "--processes=1"], "--processes is not for --job"),
-        (["--job=1", "--threads=1"], "--threads is not for --job"),
-        (["--job=1", "--async-tasks=1"], "--async-tasks is not for --job"),
-        (["--job=1", "--stop-after=1"], "--stop-after is not for --job"),
-        (["--job=1", "--queues=a"], "--queues is not for --job"),
-        (["--job=1", "--exclude=a"], "--exclude is not for --job"),
-        (["--job=1", "--reload"], "--reload is not for --job"),
+        (["--drain", "--reload"], "--reload is for a long-running worker"),
+        (
+            ["--job=1", "--drain"],
+            "--drain can't be used with --job, which runs one job",
+        ),
+        (["--job=1", "--processes=1"], "--processes can't be used with --job"),
+        (["--job=1", "--threads=1"], "--threads can't be used with --job"),
+        (["--job=1", "--async-tasks=1"], "--async-tasks can't be used with --job"),
+        (["--job=1", "--stop-after=1"], "--stop-after can't be used with --job"),
+        (["--job=1", "--queues=a"], "--queues can't be used with --job"),
+        (["--job=1", "--exclude=a"], "--exclude can't be used with --job"),
+        (["--job=1", "--reload"], "--reload can't be used with --job"),
         (["--max-jobs=0"], "--max-jobs must be at least 1, not 0"),
         (["--max-memory=-1"], "--max-memory must be at least 1, not -1"),
         (["--in-process", "--max-jobs=1"], "--max-jobs replaces child processes"),
         (["--in-process", "--max-memory=1"], "--max-memory replaces child processes"),
-        (["--stop-after=1", "--max-jobs=1"], "--max-jobs is for a worker that goes on"),
-        (["--job=1", "--max-jobs=1"], "--max-jobs is not for --job"),
-        (["--job=1", "--max-memory=1"], "--max-memory is not for --job"),
+        (["--stop-after=1", "--max-jobs=1"], "--max-jobs is for a long-running worker"),
+        (["--job=1", "--max-jobs=1"], "--max-jobs can't be used with --job"),
+        (["--job=1", "--max-memory=1"], "--max-memory can't be used with --job"),
         (["--job=a"], "--job: invalid int value: 'a'"),
         (
             ["--database=nowhere"],
@@ -124,7 +127,7 @@ def test_options_that_make_no_sense_are_refused(arguments, message):
 
 def test_where_no_memory_is_told_there_is_no_limit_of_it(monkeypatch):
     monkeypatch.setattr(children, "tells_memory", lambda: False)
-    with pytest.raises(CommandError, match="this system has no /proc"):
+    with pytest.raises(CommandError, match="needs /proc"):
         call_command("runjobs", "--max-memory=100")
 
 
@@ -158,7 +161,7 @@ def test_a_drain_of_only_unknown_queues_is_an_error(capsys, settings):
         call_command(*given, skip_checks=False)
         return capsys.readouterr().err
 
-    with pytest.raises(CommandError, match=r"names no queue .* 'mial'\. Misspelt"):
+    with pytest.raises(CommandError, match=r"no task or job uses:.* 'mial'\. Misspelt"):
         drain_here("--queues=mial")
     assert "nothing was due" in drain_here("--queues=mial,default")
     assert "nothing was due" in drain_here("--queues=mial,*")
@@ -173,7 +176,7 @@ def test_a_worker_without_any_task_is_refused(monkeypatch, skip_checks):
     with (
         mock.patch.dict(registry._tasks, clear=True),
         mock.patch.object(runjobs.Command, "check"),
-        pytest.raises(CommandError, match="no task that a worker could run"),
+        pytest.raises(CommandError, match="No tasks were found"),
     ):
         call_command("runjobs", "--in-process", "--drain", skip_checks=skip_checks)
 
@@ -207,7 +210,7 @@ def test_without_a_settings_module_children_are_refused(monkeypatch):
 def test_what_a_child_runs_before_django_is_set_up_starts_no_worker(monkeypatch):
     """Each of its children would start another one, without end."""
     monkeypatch.setenv("LEASEQUEUE_CHILD", "{}")
-    with pytest.raises(CommandError, match="only while LEASEQUEUE_CHILD is not in"):
+    with pytest.raises(CommandError, match="only if LEASEQUEUE_CHILD is not in"):
         call_command("runjobs", "--drain")
 
 
@@ -216,7 +219,7 @@ def test_children_that_would_open_another_database_are_refused():
     """A test's database is not the one that the settings name: they would run real jobs."""
     with scratch_database() as alias:
         with pytest.raises(
-            CommandError, match=r"such as a test's.*Use --in-process, or"
+            CommandError, match=r"such as a test database.*Use --in-process, or"
         ):
             call_command("runjobs", "--drain", f"--database={alias}")
         call_command("runjobs", "--drain", "--in-process", f"--database={alias}")
@@ -355,7 +358,7 @@ def test_a_drain_ends_if_its_children_can_not_start(drain, tmp_path):
     )
     assert code == 1
     assert "no_such_module" in output
-    assert "The children died before they could work." in output
+    assert "The child processes died during startup." in output
     # 153: with a growing pause.
     assert "starts in 0 s" in output
     assert "starts in 2 s" in output

@@ -311,7 +311,7 @@ def test_combined_querysets_are_refused(verb):
     jobs = Job.objects.group("a").union(Job.objects.group("b"))
     call = getattr(jobs, verb)
     call = async_to_sync(call) if verb == "await_all" else call
-    told = r"made by union\(\). Make it with filter\(\) .* or choose the jobs by pk__in"
+    told = r"made by union\(\). Build the queryset with filter\(\) .* or choose the jobs by pk__in"
     with pytest.raises(TypeError, match=told):
         call()
     assert set(Job.objects.pending()) == {job}

@@ -132,7 +132,9 @@ def test_a_callable_that_returns_rubbish_is_told(wait):
     def strange(attempt):
         return wait
 
-    with pytest.raises(BrokenBackoff, match=r"strange gave no wait after attempt 2: "):
+    with pytest.raises(
+        BrokenBackoff, match=r"strange returned no valid delay after attempt 2: "
+    ):
         delay_after(strange, 2)
 
 
@@ -155,7 +157,9 @@ def test_an_async_callable_is_told():
         async def __call__(self, attempt):
             return 5
 
-    with pytest.raises(BrokenBackoff, match=r"Later gave no wait .* not coroutine"):
+    with pytest.raises(
+        BrokenBackoff, match=r"Later returned no valid delay .* not coroutine"
+    ):
         delay_after(Later(), 1)
 
 
@@ -204,7 +208,7 @@ async def async_backoff(attempt):
         (Linear(1), None),
         (Fixed(1), None),
         (lambda attempt: 1, None),
-        (Exponential, "is the class Exponential, not one of its objects: call it"),
+        (Exponential, "is the class Exponential, not an instance: call it"),
         (30, "must be Exponential, Linear, Fixed or a callable, not int"),
         (async_backoff, "must be a plain function, not an async one"),
     ],

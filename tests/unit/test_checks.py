@@ -177,7 +177,7 @@ def test_e201_two_tasks_of_one_name(settings, tmp_path, monkeypatch):
     settings.LEASEQUEUE = {"TASK_MODULES": ["twins"]}
     [found] = tasks.check_tasks()
     assert ids([found]) == ["E201"]
-    assert "Two tasks want the name 'mail': twins.a and twins.b" in found.msg
+    assert "Two tasks have the name 'mail': twins.a and twins.b" in found.msg
 
 
 def test_e201_despite_wrong_task_modules(settings):

@@ -43,15 +43,18 @@ def test_what_an_argument_holds_is_no_format():
 @pytest.mark.parametrize(
     "written, why",
     [
-        ("{tenant}", "names 'tenant', which is none of its arguments (tenant_id, name"),
-        ("{tenant_id.pk}", "plain names of arguments alone"),
-        ("{tenant_id[0]}", "plain names of arguments alone"),
-        ("{tenant_id!r}", "plain names of arguments alone"),
-        ("{tenant_id:>5}", "plain names of arguments alone"),
-        ("{}", "plain names of arguments alone"),
-        ("{0}", "plain names of arguments alone"),
-        ("{rest}", "names 'rest', which is none"),
-        ("{more}", "names 'more', which is none"),
+        (
+            "{tenant}",
+            "names 'tenant', which is not one of the task's arguments (tenant_id, name",
+        ),
+        ("{tenant_id.pk}", "only plain argument names"),
+        ("{tenant_id[0]}", "only plain argument names"),
+        ("{tenant_id!r}", "only plain argument names"),
+        ("{tenant_id:>5}", "only plain argument names"),
+        ("{}", "only plain argument names"),
+        ("{0}", "only plain argument names"),
+        ("{rest}", "names 'rest', which is not one"),
+        ("{more}", "names 'more', which is not one"),
         ("{tenant_id", "is no format"),
         ("tenant_id}", "is no format"),
         ("", "must not be empty"),
@@ -67,7 +70,7 @@ def test_a_key_that_can_t_be_is_refused_where_it_is_written(written, why):
 
 def test_the_context_is_no_argument():
     with (
-        pytest.raises(ValueError, match="none of its arguments"),
+        pytest.raises(ValueError, match="not one of the task's arguments"),
         temporary_task(
             with_context, name="c", takes_context=True, concurrency="{context}"
         ),
@@ -89,7 +92,7 @@ def test_a_key_of_another_type_is_refused(wrong):
 @pytest.mark.parametrize(
     "value, error, why",
     [
-        ([1], TypeError, "needs a text or a number for tenant_id, not list"),
+        ([1], TypeError, "needs a string or a number for tenant_id, not list"),
         ({}, TypeError, "not dict"),
         ("", ValueError, "must not be empty"),
         ("x" * 256, ValueError, "has 256 characters"),

@@ -114,7 +114,7 @@ def test_e002_unknown_key_without_a_suggestion(settings):
 def test_e002_key_that_no_queue_has(settings, key):
     """A key that no queue has is told apart from a misspelt one."""
     problem = only(settings, {"QUEUES": {"mail": {key: 2}}})
-    hint = "Put it beside QUEUES, for all of them."
+    hint = "Put it at the top level of LEASEQUEUE, where it applies to all queues."
     assert (problem.id, problem.hint) == ("E002", hint)
 
 

@@ -63,7 +63,7 @@ def test_what_may_be_said(settings, value, rules):
         (float("inf"), "E004", "finite"),
         (timedelta(days=99_999), "E004", "a century"),
         ({"failed": {"age": -1}}, "E004", r"\['failed'\]\['age'\] must be at least 0"),
-        ({"count": 0}, "E004", "at least 1 .* an age of 0 keeps none"),
+        ({"count": 0}, "E004", "at least 1 .* set the age to 0"),
         ({"count": 2**31}, "E004", "at most 2,147,483,647"),
         ({"succeded": 1}, "E009", "'succeded'. Did you mean 'succeeded'"),
         ({"SUCCEEDED": 1}, "E009", "Did you mean 'succeeded'"),

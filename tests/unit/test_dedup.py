@@ -66,7 +66,7 @@ def test_extend_needs_a_window():
 
 def test_postpone_goes_with_replace():
     """postpone says what replace replaces, so it means nothing alone."""
-    with pytest.raises(ValueError, match="postpone goes with replace"):
+    with pytest.raises(ValueError, match="postpone needs replace"):
         Dedup("k", postpone=True)
     assert Dedup("k", replace=True, postpone=True).postpone
 
@@ -81,7 +81,7 @@ def test_ids_that_fit(value):
 
 def test_116_nul_in_a_dedup_id():
     """PostgreSQL alone would refuse it, so it is refused everywhere."""
-    with pytest.raises(ValueError, match="holds a NUL"):
+    with pytest.raises(ValueError, match="contains a NUL"):
         Dedup("a\x00b")
 
 
@@ -90,7 +90,7 @@ def test_116_nul_in_a_dedup_id():
     [
         ("", "must not be empty"),
         ("k" * (MAX_LENGTH + 1), "has 511 characters; at most 510"),
-        ("a\ud83d", "half of a surrogate pair"),
+        ("a\ud83d", "unpaired surrogate"),
     ],
 )
 def test_ids_that_do_not_fit(value, words):
@@ -108,5 +108,5 @@ def test_an_id_is_text(value):
 
 def test_check_text_names_what_is_wrong():
     """The message names the thing and, if short, shows it."""
-    with pytest.raises(ValueError, match=r"The queue 'a\\x00' holds a NUL"):
+    with pytest.raises(ValueError, match=r"The queue 'a\\x00' contains a NUL"):
         check_text("queue", "a\x00", 100)

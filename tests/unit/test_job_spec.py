@@ -90,9 +90,9 @@ def test_a_function_is_no_task():
 
 def test_an_option_among_the_arguments():
     """As others' delay=: the error says where it goes."""
-    with pytest.raises(TypeError, match=r"'delay' is given to using\(\)"):
+    with pytest.raises(TypeError, match=r"'delay' for the dispatch, call using\(\)"):
         prepare_job(JobSpec(add, [1, 2], {"delay": 3}))
-    with pytest.raises(TypeError, match=r"'database' is given to using\(\)"):
+    with pytest.raises(TypeError, match=r"'database' for the dispatch, call using\(\)"):
         prepare_job(JobSpec(add, [1, 2], {"database": "other"}))
     with pytest.raises(TypeError, match="unexpected keyword argument 'dely'") as caught:
         prepare_job(JobSpec(add, [1, 2], {"dely": 3}))
@@ -109,7 +109,7 @@ def test_an_option_among_the_arguments():
 @pytest.mark.parametrize("wrong", [add, (add, [1, 2]), None])
 def test_what_is_no_spec(wrong):
     """A batch of anything but specs is told so."""
-    with pytest.raises(TypeError, match="is no JobSpec"):
+    with pytest.raises(TypeError, match="is not a JobSpec"):
         prepare_job(wrong)
 
 
@@ -251,7 +251,7 @@ def test_size_counts_all_json():
         ({"queue": ""}, ValueError, "queue must not be empty"),
         ({"queue": "q" * 101}, ValueError, "at most 100"),
         ({"queue": 7}, TypeError, "queue must be a str"),
-        ({"queue": "*"}, ValueError, "'*' is no queue"),
+        ({"queue": "*"}, ValueError, "'*' is not a valid queue name"),
         ({"queue": "a,b"}, ValueError, "can't be 'a,b'"),
         ({"queue": " mail "}, ValueError, "can't be ' mail '"),
         ({"group": ""}, ValueError, "group must not be empty"),

@@ -36,9 +36,12 @@ def test_a_timedelta_is_seconds():
     ("options", "words"),
     [
         ({"rate": "10/m"}, "must be a Rate"),
-        ({"rate": Rate("{nobody}", 1, 1)}, "The rate key .* none of its arguments"),
+        (
+            {"rate": Rate("{nobody}", 1, 1)},
+            "The rate key .* not one of the task's arguments",
+        ),
         ({"rate": [Rate("k", 1, 1)] * 11}, "at most 10"),
-        ({"concurrency": ["a", "{nobody}"]}, "none of its arguments"),
+        ({"concurrency": ["a", "{nobody}"]}, "not one of the task's arguments"),
         ({"concurrency": ["a", Concurrency("b", supersedes=True)]}, "Only the first"),
     ],
 )

@@ -154,7 +154,7 @@ def test_days_with_a_change_are_known():
     [
         ("0 0 31 2 *", "bad day-of-month"),
         ("0 0 30 2,2 *", "bad day-of-month"),
-        ("* * */20 * 1L", "no day of fifty years"),
+        ("* * */20 * 1L", "no day in fifty years"),
         ("61 * * * *", "bad minute"),
         ("@daily", "wrong number of fields"),
         ("* * * *", "wrong number of fields"),
@@ -165,7 +165,7 @@ def test_days_with_a_change_are_known():
     ],
 )
 def test_124_what_can_not_be_kept_is_refused(text, why):
-    with pytest.raises(ValueError, match=f"no cron line that can be kept: {why}"):
+    with pytest.raises(ValueError, match=f"not a valid cron line: {why}"):
         cron(text)
 
 
@@ -319,9 +319,9 @@ def test_a_task_names_its_schedules():
     "function, schedule, why",
     [
         (lambda a: None, every(hours=1), "Schedule .*: Arguments don't fit"),
-        (lambda: None, "* * * * *", "made by cron"),
-        (lambda: None, [every(hours=1), every(hours=2)], "have one name"),
-        (lambda: None, every(hours=1, name="taken"), "Two tasks want a schedule"),
+        (lambda: None, "* * * * *", "must be cron"),
+        (lambda: None, [every(hours=1), every(hours=2)], "have the same name"),
+        (lambda: None, every(hours=1, name="taken"), "Two tasks declare a schedule"),
     ],
 )
 def test_wrong_schedules_of_a_task(function, schedule, why):

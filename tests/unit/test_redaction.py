@@ -51,9 +51,9 @@ def test_what_it_may_be(redact, kept):
         (
             ["b", "c"],
             ValueError,
-            "names 'c', which is no parameter of it. There are a, b",
+            "names 'c', which is not one of its parameters: a, b",
         ),
-        ("context", ValueError, "no parameter"),
+        ("context", ValueError, "not one of its parameters"),
         (7, TypeError, "not 7"),
         ([7], TypeError, "names of parameters"),
         ({"a": 1}, TypeError, "names of parameters"),

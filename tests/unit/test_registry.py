@@ -82,7 +82,7 @@ def test_two_functions_want_one_name(name, aliases):
         pass
 
     with temporary_task(first, name="a", aliases=("b",)) as kept:
-        with pytest.raises(ValueError, match="Two tasks want the name"):
+        with pytest.raises(ValueError, match="Two tasks have the name"):
             task(name=name, aliases=aliases)(second)
         assert registry.get("a") is registry.get("b") is kept.options
         assert name in ("a", "b") or name not in registry.names()
@@ -140,7 +140,7 @@ def test_functions_that_are_called_alike(module, one, other):
     """What one decorator returns has one name: the second would be run for the first."""
     module(one + other)
     with pytest.raises(
-        ValueError, match=r"^Two tasks want the name .* in lines \d+ and"
+        ValueError, match=r"^Two tasks have the name .* in lines \d+ and"
     ):
         importlib.import_module("wrapped")
 
@@ -165,7 +165,7 @@ def test_functions_that_are_called_alike_made_by_an_app():
             for word in ("a", "b"):
                 task(name="made")(lambda word=word: word)
 
-    with pytest.raises(ValueError, match="Two tasks want the name 'made'"):
+    with pytest.raises(ValueError, match="Two tasks have the name 'made'"):
         Apps([Making("tests", tests)])
 
 
@@ -188,5 +188,5 @@ def test_resolve():
 @pytest.mark.parametrize("wrong", [lambda: None, None, 7, object()])
 def test_resolve_refuses_what_is_no_task(wrong):
     """A plain function is the usual mistake; the message tells to decorate it."""
-    with pytest.raises(TypeError, match=r"is no task\. Decorate"):
+    with pytest.raises(TypeError, match=r"is not a task\. Decorate"):
         registry.resolve(wrong)

@@ -17,7 +17,7 @@ def test_too_many_threads_are_told_and_those_that_were_started_end(monkeypatch):
         start(thread)
 
     monkeypatch.setattr(threading.Thread, "start", start_three)
-    with pytest.raises(TooManyThreads, match="Only 3 of 5 threads for jobs"):
+    with pytest.raises(TooManyThreads, match="Only 3 of 5 job threads"):
         ThreadPool(5, print, print)
     for thread in started:
         thread.join(60)

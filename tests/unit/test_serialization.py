@@ -152,7 +152,7 @@ FOREIGN = [
         User.objects.all(),
         "of type UserQuerySet|of type QuerySet: use a list of primary",
     ),
-    (HttpRequest(), "of type HttpRequest: use what the task needs"),
+    (HttpRequest(), "of type HttpRequest: use only the values that the task needs"),
     (QueryDict("a=1"), "of type QueryDict: use dict"),
     (collections.OrderedDict(a=1), "of type OrderedDict: use dict"),
     (collections.UserList([1]), "of type UserList: use only None"),

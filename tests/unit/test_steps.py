@@ -103,7 +103,7 @@ def test_only_the_first_that_is_recorded_is_said_to_be():
 def test_a_name_is_used_once_in_a_run():
     one = context(Store())
     one.step("a", int)
-    with pytest.raises(StepRefused, match=r"'a' of job 41 .* used already") as caught:
+    with pytest.raises(StepRefused, match=r"'a' of job 41 .* already used") as caught:
         one.step("a", pytest.fail)
     assert (caught.value.job_id, caught.value.name) == (41, "a")
     again = context(Store(a=1), claims=2)
@@ -143,7 +143,7 @@ def test_what_is_not_small_json_is_told_once_it_has_run(value, why):
     one = context(store)
     with pytest.raises((TypeError, ValueError), match=why) as caught:
         one.step("a", lambda: value)
-    assert "would run again in a retry" in caught.value.__notes__[0]
+    assert "a retry would run it again" in caught.value.__notes__[0]
     assert store.recorded == {}
 
 

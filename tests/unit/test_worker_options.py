@@ -19,7 +19,7 @@ def test_they_survive_the_way_to_a_child():
         ({"processes": 0}, "processes must be at least 1, not 0"),
         ({"threads": 0}, "threads must be at least 1"),
         ({"async_tasks": -1}, "async_tasks must be at least 1"),
-        ({"processes": 10**5}, "processes must be at most 10,000: no machine bears 10"),
+        ({"processes": 10**5}, "processes must be at most 10,000, not 10"),
         ({"threads": 10**5}, "threads must be at most 10,000"),
         ({"async_tasks": 10**9}, "async_tasks must be at most 1,000,000"),
         ({"stop_after": 0}, "stop_after must be at least 1"),

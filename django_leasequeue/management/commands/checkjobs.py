@@ -29,8 +29,9 @@ class Command(BaseCommand):
     """Ask the database and judge by thresholds: for monitoring, and as a probe."""
 
     help = (
-        "Exits with 0 if all is well, with 1 if something is beyond its threshold, with 2 "
-        "if that could not be asked. Spans are seconds, or such as 15m, 2h, 7d."
+        "Checks the health of the queues. Exits with 0 if they are healthy, 1 if a threshold "
+        "is exceeded, or 2 if the check could not run. Give durations in seconds or as 15m, "
+        "2h, 7d."
     )
     # A probe, which also has to work when the project's code is broken.
     requires_system_checks = []
@@ -42,22 +43,22 @@ class Command(BaseCommand):
             type=_span_or_none,
             default=usual.max_age,
             metavar="SPAN",
-            help="How long a ready job may have waited for a worker; none: ask not. "
-            "Default: 300.",
+            help="How long a ready job may wait for a worker; 'none' skips this check. Default: "
+            "300.",
         )
         parser.add_argument(
             "--max-late",
             type=_span_or_none,
             default=usual.max_late,
             metavar="SPAN",
-            help="How long the tick of a schedule may be overdue; none: ask not, and neither "
-            "with --queue. Default: 300.",
+            help="How long a schedule may be overdue; 'none' or --queue skips this check. "
+            "Default: 300.",
         )
         parser.add_argument(
             "--max-failures",
             type=int,
             metavar="N",
-            help="How many jobs may have failed for good within --window.",
+            help="How many jobs may have failed permanently within --window.",
         )
         parser.add_argument(
             "--window",
@@ -70,27 +71,28 @@ class Command(BaseCommand):
             "--max-silent",
             type=int,
             metavar="N",
-            help="How many workers may have vanished without a word in the last day.",
+            help="How many workers may have disappeared without a clean shutdown in the last "
+            "day.",
         )
         parser.add_argument(
             "--queue",
             action="append",
             default=[],
             metavar="NAME",
-            help="Judge this queue alone; may be given several times.",
+            help="Check only this queue; may be given several times.",
         )
         parser.add_argument(
             "--host",
             nargs="?",
             const=socket.gethostname(),
             metavar="NAME",
-            help="Ask for a worker of this host (this very one unless named) that was seen "
-            "in the last minute: a liveness probe in the worker's own container.",
+            help="Require a worker on the given host (default: this host) that was seen in the "
+            "last minute. Use it as a liveness probe in the worker's container.",
         )
         parser.add_argument(
             "--no-worker-needed",
             action="store_true",
-            help="Don't ask for a live worker for each queue with ready jobs.",
+            help="Don't require a live worker for each queue with ready jobs.",
         )
         parser.add_argument("--json", action="store_true", help="Print JSON.")
         add_database(parser)
@@ -155,7 +157,7 @@ def _asked(database: str, limits: Limits) -> Health:
     except Error as error:
         why = told(error)
         raise CommandError(
-            f"The database {database!r} could not be asked: {why}", returncode=2
+            f"The database {database!r} could not be queried: {why}", returncode=2
         ) from error
     finally:
         lift_time_limit(database)

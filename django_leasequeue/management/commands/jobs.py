@@ -60,9 +60,9 @@ class Command(BaseCommand):
     """Look at jobs, ask why they don't run, and change what becomes of them."""
 
     help = (
-        "Shows jobs, tells why they don't run, and changes them. Exits with 0 if all "
-        "was done, with 1 if some of it could not be done, such as for a job that is not "
-        "there, with 2 if the command itself is wrong."
+        "Shows jobs, explains why they are not running, and changes them. Exits with 0 on "
+        "success, 1 if any part failed (for example, a job does not exist), or 2 for a usage "
+        "error."
     )
     # It has to work also, and above all, when the project's code is broken.
     requires_system_checks = []
@@ -78,8 +78,8 @@ class Command(BaseCommand):
         """Do what was asked for. Raise CommandError unless all of it was done."""
         if arguments["verb"] is None:
             raise CommandError(
-                f"Say what to do: manage.py jobs {'|'.join(VERBS)}. With --help after it, "
-                "each tells its options.",
+                f"Choose a subcommand: manage.py jobs {'|'.join(VERBS)}. Add --help to a "
+                "subcommand to see its options.",
                 returncode=2,
             )
         color = None

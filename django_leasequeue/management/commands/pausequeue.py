@@ -29,7 +29,8 @@ class QueueCommand(BaseCommand):
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("name", help="The queue's exact name.")
         parser.add_argument(
-            "--by", help="Who wants it so. Default: the user of the operating system."
+            "--by",
+            help="The name to record for this change. Default: the operating system user.",
         )
         add_database(parser)
 
@@ -57,14 +58,18 @@ class Command(QueueCommand):
     """Pause a queue at all workers of the database."""
 
     help = (
-        "Lets no job of this queue start, at any worker, until it is resumed. Running jobs "
-        "go on, and dispatches wait. Exits with 0 if it is paused now, by this call or "
-        "since before; with 1 if that could not be done."
+        "Pauses a queue: no worker starts its jobs until it is resumed. Running jobs continue, "
+        "and new jobs wait. Exits with 0 if the queue is now paused (or already was), "
+        "otherwise with 1."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)
-        parser.add_argument("--reason", default="", help="Why, for others to read.")
+        parser.add_argument(
+            "--reason",
+            default="",
+            help="The reason for the pause, shown to other users.",
+        )
 
     def act(self, queues: Any, name: str, by: str, arguments: dict[str, Any]) -> str:
         if queues.pause(name, by=by, reason=arguments["reason"]):

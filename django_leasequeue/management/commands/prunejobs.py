@@ -22,14 +22,16 @@ class Command(BaseCommand):
     """Prune once, as workers do in the background. May be run by hand or by cron beside them."""
 
     help = (
-        "Removes finished jobs that RETENTION keeps no longer, and says how many. Workers do "
-        "the same in the background. SIGTERM or Ctrl-C ends it early, with 0: what is "
-        "removed is removed, and nothing is half done."
+        "Removes finished jobs that are past their RETENTION and prints how many. Workers do "
+        "the same in the background. SIGTERM or Ctrl-C stops it safely between batches, with "
+        "exit code 0."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument(
-            "--dry-run", action="store_true", help="Only say how many there are."
+            "--dry-run",
+            action="store_true",
+            help="Count the jobs without removing them.",
         )
         parser.add_argument("--queue", help="Only the jobs of this queue.")
         add_database(parser)

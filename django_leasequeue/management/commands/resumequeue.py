@@ -9,9 +9,8 @@ class Command(QueueCommand):
     """End the pause of a queue."""
 
     help = (
-        "Lets the jobs of a paused queue start again, and wakes idle workers. Exits with 0 "
-        "if it is not paused now, whether it was before or not; with 1 if that could not "
-        "be done."
+        "Resumes a paused queue and wakes idle workers. Exits with 0 if the queue is now "
+        "active (or already was), otherwise with 1."
     )
 
     def act(self, queues: Any, name: str, by: str, arguments: dict[str, Any]) -> str:

@@ -54,9 +54,9 @@ class Command(BaseCommand):
     """Start a worker. The defaults of its options are the settings in LEASEQUEUE."""
 
     help = (
-        "Runs jobs until it is stopped by SIGTERM, SIGINT or SIGHUP: then it takes no more, "
-        "lets running jobs finish, gives back those that don't in time, and exits with 0. "
-        "A second signal ends it at once."
+        "Runs jobs until it receives SIGTERM, SIGINT or SIGHUP. It then stops claiming, waits "
+        "for running jobs, releases those that don't finish in time, and exits with 0. A "
+        "second signal stops it immediately."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
@@ -71,66 +71,67 @@ class Command(BaseCommand):
             default="",
             help="Queues never to take jobs from, separated by commas.",
         )
-        parser.add_argument("--processes", type=int, help="How many child processes.")
+        parser.add_argument("--processes", type=int, help="Number of child processes.")
         parser.add_argument(
             "--threads",
             type=int,
-            help="How many jobs of plain tasks each process runs at once.",
+            help="How many synchronous jobs each process runs at once.",
         )
         parser.add_argument(
             "--async-tasks",
             type=int,
-            help="How many jobs of async tasks each process runs beside those. A process "
-            "claims no more jobs than it has room for whatever their kind is, so while all "
-            "its threads are busy it starts no async job either, and the other way round.",
+            help="How many async jobs each process runs at once, in addition to --threads. A "
+            "process stops claiming jobs of both kinds while either limit is reached.",
         )
         parser.add_argument(
             "--drain",
             action="store_true",
-            help="Run all jobs that are due, then exit: with 0, or with 1 if any failed.",
+            help="Run all due jobs, then exit. The exit code is 1 if any job failed, otherwise "
+            "0.",
         )
         parser.add_argument(
             "--job",
             type=int,
             metavar="ID",
-            help="Run this one pending job in this very process, also if it is not due or "
-            "its queue is paused, then exit: with 0 if it succeeded, with 1 if it did not, "
-            "with 2 if it could not be run.",
+            help="Run one pending job in the current process, even if it is not due or its "
+            "queue is paused. Exit with 0 if it succeeded, 1 if it did not, or 2 if it "
+            "could not be run.",
         )
         parser.add_argument(
             "--stop-after",
             type=int,
             metavar="N",
-            help="Exit with 0 after N jobs in all; the child processes share them evenly.",
+            help="Exit with 0 after N jobs in total; the child processes share them evenly.",
         )
         parser.add_argument(
             "--max-jobs",
             type=int,
             metavar="N",
-            help="Replace each child process by a fresh one after N jobs, or a little "
-            "earlier, so that not all are replaced at once. Its running jobs end first.",
+            help="Replace a child process after N jobs, or slightly earlier to stagger the "
+            "restarts. Its running jobs finish first.",
         )
         parser.add_argument(
             "--max-memory",
             type=int,
             metavar="MIB",
-            help="The same once it uses so many mebibytes of memory and has run a job.",
+            help="Replace a child process that uses more than this many MiB, once it has run at "
+            "least one job.",
         )
         parser.add_argument(
             "--shutdown-timeout",
             type=float,
             metavar="SECONDS",
-            help="How long running jobs have to finish at a stop.",
+            help="How long running jobs get to finish when the worker shuts down.",
         )
         parser.add_argument(
             "--reload",
             action="store_true",
-            help="Start the child processes anew when the code changes. For development.",
+            help="Restart the child processes when the code changes. For development.",
         )
         parser.add_argument(
             "--in-process",
             action="store_true",
-            help="Run jobs in this very process, for debuggers and Windows.",
+            help="Run jobs in the current process, for debuggers and Windows.",
         )
         parser.add_argument(
             "--database",
@@ -202,9 +203,7 @@ class Command(BaseCommand):
                 _as_told(describe_remaining, options, "") if can_tell else ""
             )
         if worker.gave_up:
-            raise CommandError(
-                "The children died before they could work.", returncode=1
-            )
+            raise CommandError("The child processes died during startup.", returncode=1)
         failed = progress.failed if options.drain else 0
         # What waits for the database would hold up the end, too.
         self._leave_behind(left or not worker.database_answers, 1 if failed else 0)
@@ -251,8 +250,8 @@ def _worker_class(
 
     if VARIABLE in os.environ:
         raise CommandError(
-            "The project starts runjobs before it sets up Django, and so would each "
-            f"child process. Do that only while {VARIABLE} is not in the environment."
+            "The project starts runjobs before it sets up Django, and so would each child "
+            f"process. Start runjobs there only if {VARIABLE} is not in the environment."
         )
     if not os.environ.get("DJANGO_SETTINGS_MODULE"):
         raise CommandError(
@@ -261,10 +260,9 @@ def _worker_class(
         )
     if not is_as_configured(connections[options.database]):
         raise CommandError(
-            f"Child processes open the database that the settings name for "
-            f"{options.database!r}, but here it is another one, such as a test's: they "
-            "would run other jobs than these. Use --in-process, or run_job(), in a "
-            "TransactionTestCase."
+            "Child processes would open the database that the settings define for "
+            f"{options.database!r}, but this process uses a different one, such as a test "
+            "database. Use --in-process, or run_job(), in a TransactionTestCase."
         )
     return Supervisor
 
@@ -307,12 +305,20 @@ def _as_told(ask: Callable[[WorkerOptions], T], options: WorkerOptions, other: T
 
 # Options that can't be given together, with what is said of the second.
 _CONTRADICTIONS = (
-    ("in_process", "reload", "starts child processes anew; --in-process has none."),
+    ("in_process", "reload", "restarts child processes; --in-process has none."),
     ("in_process", "max_jobs", "replaces child processes; --in-process has none."),
     ("in_process", "max_memory", "replaces child processes; --in-process has none."),
-    ("stop_after", "max_jobs", "is for a worker that goes on; --stop-after ends it."),
-    ("stop_after", "max_memory", "is for a worker that goes on; --stop-after ends it."),
-    ("drain", "reload", "is for a worker that goes on; --drain ends it."),
+    (
+        "stop_after",
+        "max_jobs",
+        "is for a long-running worker and can't be used with --stop-after.",
+    ),
+    (
+        "stop_after",
+        "max_memory",
+        "is for a long-running worker and can't be used with --stop-after.",
+    ),
+    ("drain", "reload", "is for a long-running worker and can't be used with --drain."),
 )
 # Options that are not for --job, with the values that they have if they are not given.
 _OF_MANY = {
@@ -338,7 +344,7 @@ def worker_options(arguments: dict[str, Any]) -> WorkerOptions:
         for name, absent in _OF_MANY.items():
             if arguments[name] != absent:
                 raise CommandError(
-                    f"{_flag(name)} is not for --job, which runs one job."
+                    f"{_flag(name)} can't be used with --job, which runs one job."
                 )
     if arguments["in_process"] and (arguments["processes"] or 1) > 1:
         raise CommandError(
@@ -351,8 +357,8 @@ def worker_options(arguments: dict[str, Any]) -> WorkerOptions:
 
         if not tells_memory():
             raise CommandError(
-                "--max-memory can't be watched here: this system has no /proc. --max-jobs "
-                "can."
+                "--max-memory needs /proc, which this system does not have. Use --max-jobs "
+                "instead."
             )
     database = arguments["database"] or router.db_for_write(Job)
     if database not in connections:
@@ -403,9 +409,9 @@ def warn_of_unknown_queues(options: WorkerOptions) -> None:
         and len(unknown) == len(selection.named)
     ):
         raise CommandError(
-            f"--queues names no queue of a task and none with jobs: {names}. Misspelt? The "
-            f"tasks' own queues are {tasks_own()}. Others are known once they stand in the "
-            "setting QUEUES."
+            f"--queues names only queues that no task or job uses: {names}. Misspelt? The "
+            f"tasks' own queues are {tasks_own()}. To use another queue, add it to the QUEUES "
+            "setting."
         )
     logger.warning(
         "Of --queues, these are no task's and hold no job: %s. Misspelt? The tasks' own "

@@ -18,8 +18,8 @@ class Command(BaseCommand):
     """Store the schedules that the code declares. See docs/schedules.md."""
 
     help = (
-        "Stores the schedules that tasks declare, as each worker does at its start. For "
-        "deployments that want to see them before a worker runs."
+        "Stores the schedules that tasks declare, as each worker does at startup. Use it in a "
+        "deployment to create them before a worker runs."
     )
 
     def add_arguments(self, parser: Any) -> None:
@@ -39,10 +39,10 @@ class Command(BaseCommand):
         self.stdout.write("\n".join(said) or "Nothing to change.")
         for name in sorted(done.clashing):
             self.stderr.write(
-                f"A schedule {name} was made in the admin or by put(), so that of the code is "
-                "not in force."
+                f"The schedule {name} was created in the admin or by put(), so its declaration "
+                "in the code is ignored."
             )
         for name in sorted(done.busy):
             self.stderr.write(
-                f"Somebody else is at the schedule {name}: run this again."
+                f"Another process is changing the schedule {name}: run this again."
             )

@@ -120,7 +120,7 @@ class ThreadPool(QueueThreads[Run]):
             except RuntimeError as error:
                 self.close(0)
                 raise TooManyThreads(
-                    f"Only {place} of {number} threads for jobs can be started here."
+                    f"Only {place} of {number} job threads could be started."
                 ) from error
 
     def start(self, runs: list[Run]) -> None:

@@ -229,7 +229,7 @@ class Steps:
         self._refuse_where_nothing_lasts(name)
         with self._lock:
             if name in self._used:
-                why = "its name is used already in this run"
+                why = "its name was already used in this run"
                 raise StepRefused(self._job.id, name, why)
             self._used.add(name)
         ended: Future[None] = Future()
@@ -247,7 +247,7 @@ class Steps:
         """Raise StepRefused where what a step does could be rolled back after it is recorded."""
         why = None
         if self._context.task is not None and self._context.task.atomic:
-            why = "the task is atomic, so that all of it is undone together"
+            why = "the task is atomic, so a rollback would undo the step too"
         elif os.getpid() != self._process:
             why = "this is a process that the task has forked"
         else:
@@ -255,7 +255,7 @@ class Steps:
                 if _is_in_transaction(connection):
                     why = (
                         f"a transaction is open on {connection.alias!r}, which may yet be "
-                        "rolled back. End it before the step, or have it inside the step"
+                        "rolled back. End it before the step, or open it inside the step"
                     )
         if why is not None:
             raise StepRefused(self._job.id, name, why)
@@ -331,14 +331,14 @@ class Steps:
 
 def _check_name(name: Any) -> None:
     if not isinstance(name, str):
-        raise TypeError(f"The name of a step is a text, not {name!r}.")
+        raise TypeError(f"The name of a step must be a str, not {name!r}.")
     if not 0 < len(name) <= LONGEST_STEP:
         raise ValueError(
-            f"The name of a step has 1 to {LONGEST_STEP} characters, not {len(name)}."
+            f"The name of a step must have 1 to {LONGEST_STEP} characters, not {len(name)}."
         )
     broken = breaks_databases(name)
     if broken:
-        raise ValueError(f"The name of a step holds {broken}: {name!r}.")
+        raise ValueError(f"The name of a step contains {broken}: {name!r}.")
 
 
 def _as_text(name: str, value: Any) -> str:
@@ -350,8 +350,8 @@ def _as_text(name: str, value: Any) -> str:
         )
     except (TypeError, ValueError) as error:
         error.add_note(
-            "The step has run, but what it returned can't be recorded, so that it would run "
-            "again in a retry. Let it return None or a small JSON value, such as an id."
+            "The step has run, but what it returned can't be recorded, so a retry would run it "
+            "again. Return None or a small JSON value, such as an id."
         )
         raise
 
@@ -373,5 +373,5 @@ def _refuse_event_loop() -> None:
     except RuntimeError:
         return
     raise SynchronousOnlyOperation(
-        "context.step() would hold up the event loop: use 'await context.astep(...)'."
+        "context.step() would block the event loop: use 'await context.astep(...)'."
     )
