@@ -70,7 +70,7 @@ class DispatchConflict(LeaseQueueError):
     def __init__(self, dedup_id: str, queue: str, why: str) -> None:
         self.dedup_id, self.queue, self.why = dedup_id, queue, why
         super().__init__(
-            f"The dispatch of {dedup_id!r} in queue {queue!r} was not decided: {why}. Nothing "
+            f"The dispatch of {dedup_id!r} in queue {queue!r} failed: {why}. Nothing "
             "was stored. Try again. If the dispatch is inside a transaction, repeat the whole "
             "transaction or dispatch in transaction.on_commit()."
         )

@@ -115,7 +115,7 @@ class StateFilter(admin.SimpleListFilter):
         if state is None:
             return queryset
         if state not in State.values:
-            raise IncorrectLookupParameters(f"{state!r} is no state.")
+            raise IncorrectLookupParameters(f"{state!r} is not a valid state.")
         return queryset.filter(in_state(state))
 
 
@@ -173,7 +173,7 @@ def instant(text: str) -> datetime:
         at = timezone.make_aware(at) if timezone.is_naive(at) else at
         return timezone.localtime(at.astimezone(UTC))
     except (ValueError, OverflowError) as error:
-        raise IncorrectLookupParameters(f"{text!r} is no instant.") from error
+        raise IncorrectLookupParameters(f"{text!r} is not a valid time.") from error
 
 
 # --- Which rows of the job table a list looks at

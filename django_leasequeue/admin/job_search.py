@@ -71,7 +71,7 @@ class Period:
                 continue
             if str(period) == text and EARLIEST <= period.start.year < LATEST:
                 return period
-        raise ValueError(f"{text!r} is no period.")
+        raise ValueError(f"{text!r} is not a valid period.")
 
     def __str__(self) -> str:
         return self.start.strftime(UNITS[self.unit])

@@ -239,7 +239,7 @@ def of_backend(alias: str, params: dict[str, Any]) -> Iterator[CheckMessage]:
 
 def _of_options(options: Any, where: str) -> Iterator[CheckMessage]:
     if type(options) is not dict:
-        yield _error("E402", f"{where} is no dict.", "Make it one.")
+        yield _error("E402", f"{where} is not a dict.", "Use a dict.")
         return
     for name in sorted(map(str, options.keys() - KNOWN)):
         close = get_close_matches(name, KNOWN, n=1)
@@ -253,7 +253,7 @@ def _of_options(options: Any, where: str) -> Iterator[CheckMessage]:
         try:
             TaskOptions(name=where, func=lambda: None, **{name: options[name]})
         except (TypeError, ValueError) as error:
-            yield _error("E403", f"{where}[{name!r}] can't be: {error}", None)
+            yield _error("E403", f"{where}[{name!r}] is invalid: {error}", None)
 
 
 def _of_queues(queues: Any, where: str) -> Iterator[CheckMessage]:

@@ -146,7 +146,7 @@ def check_format(
     try:
         parts = list(Formatter().parse(wanted.key))
     except ValueError as error:
-        raise ValueError(f"{where} is no format: {error}.") from None
+        raise ValueError(f"{where} is not a valid format string: {error}.") from None
     known = [
         parameter.name
         for parameter in signature.parameters.values()

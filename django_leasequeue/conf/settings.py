@@ -56,7 +56,7 @@ class TimeLimit:
         limit = None if value is None else Duration(0).read(where, value)
         if limit == 0:
             message = f"{where} must be more than 0 seconds."
-            raise WrongSetting("E004", message, "None is no limit.")
+            raise WrongSetting("E004", message, "Use None for no limit.")
         return limit
 
 

@@ -210,7 +210,9 @@ def _is_confirmed(console: Console, verb: str, found: dict[int, Any]) -> bool:
     if console.arguments["yes"]:
         return True
     if console.wants_json or not sys.stdin.isatty():
-        raise wrong("Can't ask for confirmation without a terminal: add --yes.")
+        raise wrong(
+            "Can't ask for confirmation with --json or without a terminal: add --yes."
+        )
     kinds = Counter((job.task, job.queue) for job in found.values()).most_common()
     for (task, queue), count in kinds[:_NAMED]:
         console.screen.text(f"{plural(count, 'job')} of {task} in queue {queue}")

@@ -220,7 +220,9 @@ def show_group(console: Console) -> str | None:
 
 # --- jobs show
 
-SHOW_HELP = "Show one job: its columns, arguments, result, steps, timeline, and errors with tracebacks."
+SHOW_HELP = (
+    "Show one job: its columns, arguments, result, steps, timeline and tracebacks."
+)
 # Steps that are shown, the newest.
 MOST_STEPS = 200
 # Predecessors and followers that are named, the first.

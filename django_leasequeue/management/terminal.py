@@ -256,4 +256,6 @@ def a_json(text: str) -> Any:
     try:
         return json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise argparse.ArgumentTypeError(f"{text!r} is no JSON: {error}.") from None
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not valid JSON: {error}."
+        ) from None

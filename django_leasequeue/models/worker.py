@@ -90,7 +90,7 @@ class WorkerQuerySet(models.QuerySet["Worker"]):
         return self.filter(last_seen_at__gt=db.DatabaseNow(-LIVE_FOR))
 
     def silent(self) -> Self:
-        """Return the workers not seen in the last minute: dead, frozen, or cut off from the database.
+        """Return the workers not seen for a minute: dead, frozen, or cut off from the database.
 
         A worker that stops in the normal way removes its row; other rows are kept for a day.
         """

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from itertools import takewhile
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Never
 
 from django.conf import settings
 
@@ -187,7 +187,7 @@ def cron(text: str, tz: str | None = None, **options: Any) -> Recurrence:
 
 
 def every(
-    *,
+    *positional: Never,
     weeks: float = 0,
     days: float = 0,
     hours: float = 0,
@@ -201,6 +201,11 @@ def every(
     is n intervals after that, however late any run was. The interval must be a whole number of
     seconds, at least one. Pass it by keyword; a positional argument raises TypeError.
     """
+    if positional:
+        raise TypeError(
+            "every() needs the interval's unit as a keyword, such as every(seconds=60) "
+            "or every(minutes=10)."
+        )
     try:
         step = timedelta(
             weeks=weeks, days=days, hours=hours, minutes=minutes, seconds=seconds

@@ -99,7 +99,7 @@ def test_w115_pending_jobs_of_a_task_that_is_gone():
     [message] = asked()
     assert ids([message]) == ["W115"]
     assert "has 4 pending job(s) of the unknown task 'shop.tasks.gone'" in message.msg
-    assert f"; job {first.pk} is one." in message.msg
+    assert f"for example job {first.pk}." in message.msg
     assert "--task shop.tasks.gone" in message.hint
 
 
@@ -128,7 +128,7 @@ def test_w116_arguments_that_no_longer_bind():
         f"2 pending job(s) with arguments that the task {narrower.name!r}"
         in message.msg
     )
-    assert f"job {first.pk} " in message.msg and "Arguments don't fit" in message.msg
+    assert f"job {first.pk}: " in message.msg and "Arguments don't fit" in message.msg
 
 
 def test_w116_columns_that_are_no_arguments():

@@ -283,6 +283,11 @@ def test_passing_trouble_outside_that_stays(trouble, way, dispatch):
         pytest.raises(DispatchConflict, match="timed out waiting for a lock") as caught,
     ):
         dispatch(dedup, 3, 4)
+    # This caller has no transaction, so the advice must not assume one.
+    advice, _, _ = str(caught.value).partition(
+        " If the dispatch is inside a transaction"
+    )
+    assert advice.endswith("Nothing was stored. Try again.")
     assert len(refused) > 1
     assert isinstance(caught.value.__cause__, OperationalError)
     assert (caught.value.dedup_id, caught.value.queue) == ("k", "default")

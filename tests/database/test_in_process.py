@@ -120,8 +120,8 @@ def test_a_run_that_does_not_succeed(error, attempts, word, status):
         ({"leased": True}, "another worker holds its lease until {until}."),
         (
             {"expired": True},
-            "another worker had it, on a lease that ended at {until}; the next worker that "
-            "looks recovers it.",
+            "the lease of another worker ended at {until}; the next worker to poll "
+            "will recover the job.",
         ),
         ({"succeeded": True}, "it has ended: succeeded, {until}."),
         ({"failed": True}, "it has ended: failed, {until}."),

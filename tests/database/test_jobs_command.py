@@ -432,7 +432,10 @@ def test_a_change_that_makes_no_sense(jobs, words, says):
 
 @pytest.mark.parametrize(
     ("word", "says"),
-    [("--args=[1", "is no JSON"), ("--run-at=soon", "'soon' is not a valid time")],
+    [
+        ("--args=[1", "is not valid JSON"),
+        ("--run-at=soon", "'soon' is not a valid time"),
+    ],
 )
 def test_a_change_that_can_t_be_read(jobs, word, says):
     assert says in jobs("change", 7, word).err

@@ -199,7 +199,7 @@ def test_queues():
 @pytest.mark.parametrize("limit", [5, 0])
 def test_jobs_without_end(limit):
     tasks.dispatch_more.dispatch(9)
-    with pytest.raises(AssertionError, match=f"After {limit} runs .*dispatch_more"):
+    with pytest.raises(AssertionError, match=f"after {limit} runs; .*dispatch_more"):
         run_jobs(limit=limit)
 
 

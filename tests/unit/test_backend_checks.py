@@ -60,7 +60,7 @@ def test_e402_options_that_do_not_exist(found):
 def test_e403_options_that_cant_be(found):
     messages = told(found(OPTIONS={"max_attempts": 0, "retention": {"lost": 1}}))
     assert [id for id, *_ in messages] == ["E403"] * 2
-    assert any("['max_attempts'] can't be: " in message for _, message, _ in messages)
+    assert any("['max_attempts'] is invalid: " in message for _, message, _ in messages)
 
 
 @NEEDS_TASKS

@@ -350,3 +350,9 @@ def test_columns_of_a_row(settings):
         "dedup": {"id": "x", "ttl": 60.0, "until": "finished", "replace": True},
     }
     assert isinstance(every(hours=1), Recurrence) and add.options.schedule == ()
+
+
+@pytest.mark.parametrize("interval", [60, "10m", timedelta(minutes=1)])
+def test_every_without_a_unit_says_how_to_give_one(interval):
+    with pytest.raises(TypeError, match=r"unit as a keyword.*every\(seconds=60\)"):
+        every(interval)
