@@ -44,7 +44,7 @@ class Fault:
     def passed(self) -> str:
         """The points that runs have reached, as a text for the error message."""
         points = ", ".join(map(repr, self._points))
-        return f"They came by {points}" if points else "There was no matching run"
+        return f"The runs reached {points}" if points else "There was no matching run"
 
 
 def simulate_crash(*, after: str = RUN, task: Any = None, times: int = 1) -> Any:

@@ -166,7 +166,7 @@ def test_options_that_do_not_exist(work):
 def test_one_function_has_one_timeout(work):
     """A job's row names its function, so a worker could not tell them apart."""
     made = task(timeout=5)(work)
-    with pytest.raises(InvalidTask, match="another timeout"):
+    with pytest.raises(InvalidTask, match="a different timeout"):
         task(timeout=500)(work)
     assert task(timeout=5, priority=3)(work).func is made.func
 

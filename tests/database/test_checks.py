@@ -201,7 +201,7 @@ def test_w109_connection_of_few_characters():
     with reconnected(charset="latin1"):
         [found] = asked()
     assert ids([found]) == ["W109"]
-    assert "talks latin1" in found.msg
+    assert "uses latin1" in found.msg
 
 
 @on_mysql

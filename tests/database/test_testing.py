@@ -348,7 +348,7 @@ def test_assert_dispatched():
         ({"args": ["c"]}, r"not dispatched with args=\['c'\]"),
         ({"times": 2}, "not dispatched 2 times but 1"),
         ({"queue": "mail"}, "queue='mail'"),
-        ({"jobs": []}, "there are:\nnone"),
+        ({"jobs": []}, "Its jobs are:\nnone"),
     ],
     ids=str,
 )
@@ -429,7 +429,7 @@ def test_a_crash_of_one_task_alone():
 @pytest.mark.parametrize("simulate", [simulate_crash, simulate_lost_lease])
 def test_what_never_happens_is_told(simulate):
     tasks.note.dispatch("x")
-    why = "no run .* They came by 'start', 'run'"
+    why = "did not reach .* The runs reached 'start', 'run'"
     with pytest.raises(AssertionError, match=why), simulate(after="no such step"):
         run_jobs()
     tasks.note.dispatch("y")

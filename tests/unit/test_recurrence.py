@@ -154,7 +154,7 @@ def test_days_with_a_change_are_known():
     [
         ("0 0 31 2 *", "bad day-of-month"),
         ("0 0 30 2,2 *", "bad day-of-month"),
-        ("* * */20 * 1L", "no day in fifty years"),
+        ("* * */20 * 1L", "it matches no day in fifty years"),
         ("61 * * * *", "bad minute"),
         ("@daily", "wrong number of fields"),
         ("* * * *", "wrong number of fields"),
