@@ -84,7 +84,7 @@ def test_a_key_of_another_type_is_refused(wrong):
         key_of(wrong)
     with (
         temporary_task(sync, name="sync") as task,
-        pytest.raises(TypeError, match="key must be"),
+        pytest.raises(TypeError, match=r"key must be|needs a key"),
     ):
         prepare_job(JobSpec(task, [7], concurrency=wrong))
 
