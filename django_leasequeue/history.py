@@ -40,7 +40,7 @@ _KILLED = "killed by SIGKILL"
 
 
 class Kind(StrEnum):
-    """The kinds of events in a job's timeline."""
+    """The kinds of events in a job's timeline. docs/troubleshooting.md lists their data."""
 
     DISPATCHED = "dispatched"
     SUPPRESSED = "suppressed"

@@ -360,7 +360,7 @@ class Job(models.Model):
         """Return the job's past and upcoming events in chronological order.
 
         Reads the current row, not this instance, and returns no events if the row is gone. Runs
-        at most two queries and takes no lock.
+        at most two queries and takes no lock. See docs/troubleshooting.md.
         """
         return history.read(self._rows(), self.pk)
 

@@ -243,7 +243,7 @@ def task(
       or fails an attempt that will be retried. Each is a sync or async function that takes a
       `hooks.EndedRun`, or its dotted path.
     - `redact`: the names of parameters to hide when a job is shown, or a function that takes a
-      name and a value and returns what to show.
+      name and a value and returns what to show. See docs/admin.md.
     - `schedule`: `cron(...)`, `every(...)` or a list of these, to run the task periodically.
 
     Raises TypeError or ValueError for an invalid option.
