@@ -126,7 +126,7 @@ def run(console: Console) -> str | None:
         raise CommandError(f"Say which: jobs schedules {action} NAME.", returncode=2)
     try:
         if action == "put":
-            _put(console, rows, name, flags)
+            _put(console, rows, str(name), flags)
             return None
         if name is not None:
             rows = rows.filter(name=name)

@@ -94,7 +94,7 @@ class Queue(models.Model):
 class Dashboard(Queue):
     """Gives the dashboard an entry on the admin's start page, which lists only models."""
 
-    class Meta:
+    class Meta:  # pyright: ignore[reportIncompatibleVariableOverride]
         proxy = True
         verbose_name = verbose_name_plural = _("Dashboard")
         default_permissions = ()

@@ -147,7 +147,7 @@ def _job_id(value: Any, using: str) -> int:
         value = value.pk
     elif type(value).__module__ == "django_leasequeue.backend.results":
         # Not by isinstance(): Django 5.2 can't import the backend.
-        value = int(value.id)
+        value = int(value.id)  # pyright: ignore[reportAttributeAccessIssue]
     if type(value) is not int:
         hint = f" For a group, pass Group({value!r})." if isinstance(value, str) else ""
         raise TypeError(
