@@ -170,7 +170,11 @@ def test_urls(client, settings, monkeypatch):
 
 
 def test_tracing(settings):
-    exec(TRACING, names := {})
+    # A process can set its provider only once.
+    with mock.patch("opentelemetry.trace.set_tracer_provider") as set_provider:
+        exec(TRACING, names := {})
+    names["provider"].shutdown()
+    set_provider.assert_called_once_with(names["provider"])
     settings.LEASEQUEUE = names["LEASEQUEUE"]
     assert conf.tracer is not None
 
