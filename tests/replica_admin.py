@@ -64,7 +64,7 @@ def main():
     done("run", job, "1 job is due now.")
     done("release", held, "waits again.")
     done("cancel", job, "1 job is cancelled.")
-    done("retry", ended, "to run again.")
+    done("retry", ended, "will run again.")
     done("remove", ended, "1 job is deleted.")
     for verb in ("cancel", "retry", "remove"):
         html = page(f"/job/{held.pk}/{verb}/")

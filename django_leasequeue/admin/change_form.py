@@ -46,7 +46,7 @@ class ChangeForm(forms.Form):
     max_attempts = forms.IntegerField(**_options("max_attempts"))
     args = _JSONField(
         **_options("args"),
-        help_text=_("With the keyword arguments, all that the task is to get."),
+        help_text=_('These and the keyword arguments replace all arguments of the job.'),
     )
     kwargs = _JSONField(**_options("kwargs"))
 

@@ -219,7 +219,7 @@ def _schedule(job: Job, site: str) -> Iterator[tuple[str, Any]]:
     others = Job.objects.using(job._state.db).filter(schedule=job.schedule)
     earlier = others.filter(tick__lt=job.tick).order_by("-tick")
     later = others.filter(tick__gt=job.tick).order_by("tick")
-    for words, of_tick in ((_("tick before"), earlier), (_("tick after"), later)):
+    for words, of_tick in ((_('previous tick'), earlier), (_('following tick'), later)):
         for pk, tick in of_tick.values_list("pk", "tick")[:1]:
             assert tick is not None
             yield words, format_html("{}, {}", _jobs([pk], site), local_time(tick))
@@ -245,7 +245,7 @@ def _group(job: Job, site: str) -> Iterator[tuple[str, Any]]:
     waits = GroupWait.objects.using(job._state.db).filter(group=job.group)
     waiting = list(waits.order_by("job").values_list("job", flat=True)[: NAMED + 1])
     if waiting:
-        yield _("wait for this group"), _jobs(waiting, site)
+        yield _('waiting for this group'), _jobs(waiting, site)
 
 
 def _group_page(site: str, label: str, text: str) -> str:
@@ -272,7 +272,7 @@ def _of_its_key(job: Job, site: str) -> Iterator[tuple[str, Any]]:
     rows = Job.objects.using(job._state.db).order_by()
     others = [pk for pk in slots.holders(rows, job.concurrency_key) if pk != job.pk]
     if others:
-        yield _("run under its concurrency key"), _jobs(others, site)
+        yield _('running with the same concurrency key'), _jobs(others, site)
 
 
 def _jobs(ids: list[int], site: str) -> str:
@@ -437,4 +437,4 @@ def _rule(job: JobRow) -> str:
 
 
 def _no_holder() -> str:
-    return _("nobody, so the next dispatch gets it")
+    return _('no job, so the next dispatch gets it')

@@ -155,8 +155,9 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
     sortable_by = ("id", "age")
     search_fields = ("id",)  # for the box to be there; `search` decides what is found
     search_help_text = _(
-        "An id, a part of a task, group, dedup id or argument, or one argument, as in "
-        "args.customer_id:42. Hidden arguments are not searched, nor others of their task."
+        'Enter a job id, or text from a task name, group, dedup id or argument. To match one '
+'argument, write args.customer_id:42. Arguments are not searched if the task hides any, '
+'or is no longer in the code.'
     )
 
     fieldsets = (
@@ -285,7 +286,7 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
         """How long ago the job was dispatched, by the database's clock."""
         return display.age(job.created_at, job.read_at)
 
-    @admin.display(description=_("waits or runs"))
+    @admin.display(description=_('details'))
     def timing(self, job: JobRow) -> Any:
         """How long it waits, runs or ran, or when it is due, by the database's clock."""
         return format_html("{}{}", job_page.details(job), timing(job))
@@ -310,7 +311,7 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
         """Why the job is not running, or what it does instead."""
         return causes(job)
 
-    @admin.display(description=_("neighbours"))
+    @admin.display(description=_('related jobs'))
     def neighbours(self, job: JobRow) -> str:
         """Jobs, schedules and groups that the job has to do with."""
         return job_page.related_jobs(job, self.admin_site.name)

@@ -119,8 +119,8 @@ def _later(row: dict[str, Any]) -> Cause:
     if "times" in row["errors"][-1]:
         data["times"] = row["errors"][-1]["times"]
         sentence = _(
-            "The worker that took it last does not know its task: it waits for one that "
-            "does, and is tried again at %(at)s, in %(in)s."
+            'The last worker to claim it does not know its task. The job is offered to workers '
+'again at %(at)s, in %(in)s.'
         )
         return Cause(Kind.UNKNOWN_TASK, sentence % words, data)
     data |= {"attempts": row["attempts"], "max_attempts": row["max_attempts"]}
@@ -174,15 +174,15 @@ def _no_slot(key: str, limit: int, jobs: list[int]) -> Cause:
     }
     if not jobs:
         sentence = _(
-            "It has waited for a slot of its concurrency key “%(key)s”, and one is free: it "
-            "is called in a moment."
+            'A slot of its concurrency key “%(key)s” is free. A worker will unblock the next job '
+'of that key shortly.'
         )
     else:
         sentence = ngettext(
-            "It waits for its turn: of its concurrency key “%(key)s” at most %(count)d job "
-            "runs at a time. Ids of the running jobs: %(jobs)s.",
-            "It waits for its turn: of its concurrency key “%(key)s” at most %(count)d jobs "
-            "run at a time. Ids of the running jobs: %(jobs)s.",
+            'It waits for its turn: its concurrency key “%(key)s” allows %(count)d job at a time. '
+'Ids of the running jobs: %(jobs)s.',
+            'It waits for its turn: its concurrency key “%(key)s” allows %(count)d jobs at a '
+'time. Ids of the running jobs: %(jobs)s.',
             limit,
         )
         if len(jobs) > MOST_NAMED:
@@ -234,8 +234,8 @@ def _awaits_group(seen: JobView) -> list[Cause]:
         )
     elif not count:
         sentence = _(
-            "The group “%(group)s” that it waits for is done, so it starts as soon as a "
-            "worker looks."
+            'The group “%(group)s” that it waits for is done. The next worker to check will '
+'unblock the job.'
         )
     else:
         sentence = ngettext(
@@ -256,8 +256,8 @@ def _awaits_jobs(seen: JobView) -> list[Cause]:
     data = {"left": found.left, "job": found.first_left, "failed": failed}
     if failed:
         sentence = _(
-            "It follows job %(failed)s, which did not succeed, so it is cancelled as soon as "
-            "a worker looks."
+            'It follows job %(failed)s, which did not succeed. The next worker to check will '
+'cancel it.'
         )
     elif found.left:
         sentence = ngettext(
@@ -267,7 +267,7 @@ def _awaits_jobs(seen: JobView) -> list[Cause]:
         )
     else:
         sentence = _(
-            "The jobs that it follows have ended, so it starts as soon as a worker looks."
+            'The jobs that it follows have ended. The next worker to check will unblock it.'
         )
     return [Cause(Kind.AWAITS_JOBS, sentence % data, data)]
 
@@ -276,10 +276,10 @@ def _solo(row: dict[str, Any]) -> list[Cause]:
     if not row["suspect"]:
         return []
     sentence = ngettext(
-        "%(count)d worker was lost while it ran, so it is run alone, in a process of its "
-        "own: it waits for one.",
-        "%(count)d workers were lost while it ran, so it is run alone, in a process of its "
-        "own: it waits for one.",
+        '%(count)d worker was lost while it ran, so it must run alone. It waits for a process of '
+'its own.',
+        '%(count)d workers were lost while it ran, so it must run alone. It waits for a process '
+'of its own.',
         row["recoveries"],
     )
     data = {"recoveries": row["recoveries"]}
@@ -307,12 +307,11 @@ def _place(seen: JobView) -> Cause:
         )
         return Cause(Kind.BEHIND, sentence % words, data)
     sentence = ngettext(
-        "It is the next of its queue, which %(workers)d live worker takes. If it stays so, "
-        "that one is busy with other jobs or has died within the last minute, or somebody's open "
-        "transaction has the row locked.",
-        "It is the next of its queue, which %(workers)d live workers take. If it stays so, "
-        "they are busy with other jobs or have died within the last minute, or somebody's open "
-        "transaction has the row locked.",
+        'It is next in its queue, which has %(workers)d live worker. If it does not start, that '
+'worker is busy or died within the last minute, or an open transaction has locked the '
+'job.',
+        'It is next in its queue, which has %(workers)d live workers. If it does not start, they '
+'are busy or died within the last minute, or an open transaction has locked the job.',
         len(takers),
     )
     return Cause(Kind.NEXT, sentence % words, data)
@@ -377,7 +376,7 @@ def causes_of_running(seen: JobView) -> list[Cause]:
     }
     words = {"worker": row["worker"], "until": local_time(row["processing_until"])}
     if row["processing_until"] > row["now"]:
-        held = _("%(worker)s runs it, on a lease until %(until)s that it renews.")
+        held = _('%(worker)s runs it and keeps renewing its lease, which now lasts until %(until)s.')
         if not is_live:
             held = _(
                 "%(worker)s has it on a lease until %(until)s, but has not been seen for a "
@@ -385,8 +384,8 @@ def causes_of_running(seen: JobView) -> list[Cause]:
             )
         return [Cause(Kind.RUNNING, held % words, data), *_cancel_requested(seen)]
     past = _(
-        "%(worker)s had it, on a lease that ended at %(until)s without a renewal. The next "
-        "worker that looks for jobs recovers it."
+        'The lease of %(worker)s ended at %(until)s without a renewal. The next worker that looks '
+'for jobs recovers this one.'
     )
     return [
         Cause(Kind.LEASE_PAST, past % words, data),
@@ -400,7 +399,7 @@ def _cancel_requested(seen: JobView) -> list[Cause]:
     if at is None:
         return []
     sentence = _(
-        "A cancel was asked for at %(at)s. It ends as soon as the task looks, by "
-        "context.check(), or at its end unless that is a success."
+        'A cancel was requested at %(at)s. The job stops when its task calls context.check(). '
+'Otherwise it runs to its end, and is cancelled unless it succeeds.'
     )
     return [Cause(Kind.CANCEL_REQUESTED, sentence % {"at": local_time(at)}, {"at": at})]

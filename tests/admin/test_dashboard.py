@@ -182,7 +182,7 @@ def test_what_is_wrong_comes_first(admin_client):
     html = page(admin_client, DASHBOARD)
     problems = html.partition('class="leasequeue-problems"')[2].partition("</ul>")[0]
     assert "has ready jobs, and no live worker takes it." in problems
-    assert "its tick is overdue for 16 minutes" in problems
+    assert "its tick is overdue by 16 minutes" in problems
     assert rows(html, "queues")[0].endswith("no worker Pause")
     assert "leasequeue-well" not in html
 
@@ -196,7 +196,7 @@ def test_workers_and_what_they_run(admin_client):
     lost = JobFactory(expired=True, worker="z")
     gone, silent, live = rows(page(admin_client, DASHBOARD), "workers")
     assert gone.startswith(f"z no longer listed - - {lost.pk} tests.tasks.add for ")
-    assert gone.endswith("lease past")
+    assert gone.endswith("lease ended")
     assert silent == "b dead or cut off 3 minutes ago * -"
     assert re.match(
         rf"a live \d+ seconds ago mail {job.pk} tests.tasks.add for 2 minutes", live
@@ -390,7 +390,7 @@ def test_who_may_pause(client, user):
     assert Queue.objects.get().paused_by == "ann"
     assert ">Resume</button>" in html
     html = post(client, "pause", "mail", follow=True).content.decode()
-    assert "was so already" in html
+    assert "was already in that state" in html
     post(client, "resume", "mail")
     assert not Queue.objects.paused().exists()
     logged = LogEntry.objects.order_by("pk").values_list("object_id", "change_message")
@@ -460,5 +460,5 @@ def test_a_database_that_can_not_be_asked(admin_client, caplog, monkeypatch):
     for url in (DASHBOARD, REGION):
         response = admin_client.get(url)
         assert response.status_code == 503
-        assert "could not be asked" in response.content.decode()
+        assert "database query failed" in response.content.decode()
     assert "can't be read" in caplog.text

@@ -87,7 +87,7 @@ def test_retry(admin_client):
     ]
     assert 'value="Run again: 4 jobs"' in html
     html = confirmed(admin_client, html)
-    assert "3 jobs are to run again." in html
+    assert "3 jobs will run again." in html
     assert f"by now: {late.pk} (job {newer.pk} has it)." in html
     both = f"{jobs['pending'].pk}, {jobs['leased'].pk}"
     assert f"2 jobs were not changed, since they wait or run: {both}." in html
@@ -107,7 +107,7 @@ def test_run_now(admin_client):
     ended, other = JobFactory(failed=True), JobFactory(scheduled=True)
     html = done(admin_client, "run", delayed, due, ended)
     assert "1 job is due now." in html
-    assert f"1 job was not changed, since it was due before: {due.pk}." in html
+    assert f"1 job was not changed, since it was already due: {due.pk}." in html
     assert f"since it runs or has ended: {ended.pk}." in html
     assert set(Job.objects.due()) == {delayed, due}
     assert f"{delayed.pk}/run/" not in page_of(admin_client, delayed)
@@ -136,7 +136,7 @@ def test_change(admin_client):
     }
     html = admin_client.post(JOBS, data, follow=True).content.decode()
     assert "2 jobs are changed." in html
-    assert f"dedup id there: {held.pk} (job {holder.pk} has it)." in html
+    assert f"dedup id in the new queue: {held.pk} (job {holder.pk} has it)." in html
     assert f"since it runs or has ended: {running.pk}." in html
     for job in waiting:
         after = row(job)
@@ -231,7 +231,7 @@ def test_176_twice(admin_client):
     """Case 176: two forms that were opened before start one round."""
     job = JobFactory(failed=True)
     forms = [asked(admin_client, "retry", job) for _ in range(2)]
-    assert "1 job is to run again." in confirmed(admin_client, forms[0])
+    assert "1 job will run again." in confirmed(admin_client, forms[0])
     assert "since it waits or runs" in confirmed(admin_client, forms[1])
     assert Job.objects.get().round == job.round + 1
     assert len(logged()) == 1
@@ -286,7 +286,7 @@ def test_buttons(admin_client, django_capture_on_commit_callbacks):
             response = admin_client.post(url, follow=True)
         assert response.redirect_chain == [(f"{JOBS}{job.pk}/change/", 302)]
         told = {"pending": "1 job is cancelled.", "leased": "1 running job is asked"}
-        assert told.get(state, "1 job is to run again.") in response.content.decode()
+        assert told.get(state, "1 job will run again.") in response.content.decode()
     assert len(logged()) == 5
 
 
@@ -383,7 +383,7 @@ def test_the_database_refuses(admin_client, caplog):
     ):
         patch.setattr("django_leasequeue.jobs.actions.RERUN_FOR", 0.0)
         html = confirmed(admin_client, html)
-    assert "3 jobs may not have been changed, since the database refused" in html
+    assert "3 jobs may not have been changed because of a database error" in html
     assert "as the test asked" in caplog.text
     assert states() == ["pending"] * 3 and logged() == []
 

@@ -105,7 +105,7 @@ def test_it_says_how_far_it_has_looked(admin_client, short_reach):
     [url] = re.findall(r'href="([^"]*from=[^"]*)">Go on from there', html)
     html = page(admin_client, JOBS + url.replace("&amp;", "&"))
     assert "Looked through" not in html
-    assert "Back to the first" in html
+    assert "Back to the start" in html
     html = page(admin_client, JOBS + "?max_attempts__gt=3&o=1")
     assert f"Looked through 2 jobs, up to job {first.pk + 1}." in html
 

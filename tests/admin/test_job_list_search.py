@@ -136,7 +136,7 @@ def test_whole_names_come_alone(admin_client):
     ]
     html = page(admin_client, f"{JOBS}?q={job.pk}")
     assert list(found(admin_client, str(job.pk))) == [job]
-    assert "Look for it as a part, too" in html
+    assert "Search within names and arguments" in html
     response = admin_client.get(f"{JOBS}?parts=&q={job.pk}")
     assert list(response.context["cl"].result_list) == others[::-1]
     assert list(found(admin_client, "import")) == [job]

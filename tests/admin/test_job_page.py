@@ -178,10 +178,10 @@ def test_what_a_job_waits_for(admin_client):
     ("dedup", "end", "words"),
     [
         (Dedup("k"), None, "this job, until it has finished"),
-        (Dedup("k"), "settle", "nobody, so the next dispatch gets it"),
+        (Dedup("k"), "settle", "no job, so the next dispatch gets it"),
         (Dedup("k", until="removed"), "settle", "this job, as long as its row exists"),
         (Dedup("k", ttl=60), "settle", "this job, until {end}"),
-        (Dedup("k", ttl=60), "window", "nobody, so the next dispatch gets it"),
+        (Dedup("k", ttl=60), "window", "no job, so the next dispatch gets it"),
         (
             Dedup("k", ttl=60, until="finished"),
             None,
@@ -235,7 +235,7 @@ def test_holder_of_an_id_that_the_job_has_no_more(admin_client):
     assert line_of(html, "dedup_holder") == f"job {second.pk}"
     assert f'href="{JOBS}{second.pk}/change/"' in html
     Job.objects.filter(pk=second.pk).cancel()
-    nobody = "nobody, so the next dispatch gets it"
+    nobody = "no job, so the next dispatch gets it"
     assert line_of(page_of(admin_client, first), "dedup_holder") == nobody
     second.delete()
     assert line_of(page_of(admin_client, first), "dedup_holder") == nobody
@@ -290,7 +290,7 @@ def test_broken_json_is_shown_as_text(admin_client, broken):
     Job.objects.filter(pk=job.pk).update(**dict.fromkeys(names, text))
     html = page_of(admin_client, job)
     for name in names:
-        expected = f"This is no JSON: {broken[:40]}".rstrip()
+        expected = f"This is not valid JSON: {broken[:40]}".rstrip()
         assert line_of(html, name).startswith(expected)
     assert len(html) < 1_500_000
     assert listed(admin_client) == [job.pk]
@@ -407,7 +407,7 @@ def test_timeline(admin_client):
         "Made due at once by &lt;u&gt;.",
         "Step “charge &lt;b&gt;” is recorded, after 0.25 seconds. "
         "{&quot;\\u00e9&quot;:1}",
-        "It is to run again then.",
+        "Its next run is due then.",
     ]
     assert html.count("leasequeue-coming") == 1
     assert "<pre>line &lt;i&gt;\nline 2</pre>" in html
@@ -455,11 +455,11 @@ def test_neighbours(admin_client):
         html = page_of(admin_client, job)
     text = line_of(html, "neighbours")
     assert text == (
-        f"dispatched by: job 41 schedule: s &lt;b&gt; tick before: job {before.pk} , "
-        f"2026-07-01 09:30:07 NDT tick after: job {after.pk} , 2026-07-01 11:30:07 NDT "
+        f"dispatched by: job 41 schedule: s &lt;b&gt; previous tick: job {before.pk} , "
+        f"2026-07-01 09:30:07 NDT following tick: job {after.pk} , 2026-07-01 11:30:07 NDT "
         "group: g&amp;h (Pending 3, Failed 1) · progress "
-        f"wait for this group: job {waiting.pk} "
-        f"run under its concurrency key: job {after.pk}"
+        f"waiting for this group: job {waiting.pk} "
+        f"running with the same concurrency key: job {after.pk}"
     )
     assert f'href="{JOBS}41/change/"' in html
     for address in re.findall(r'href="([^"]+\?(?:group|name)=[^"]+)"', html):

@@ -104,7 +104,7 @@ def test_one_that_never_starts_leaves_the_others_to_be_seen(admin_client):
     never = {"starts_at_0": "9999-12-31", "starts_at_1": "15:59", "tz": "Asia/Tokyo"}
     assert errors(add(admin_client, **never)) == ""
     assert "nightly" in page(admin_client, SCHEDULES)
-    assert "None is to come" in page(admin_client, url(Schedule.objects.get()))
+    assert "no upcoming ticks" in page(admin_client, url(Schedule.objects.get()))
 
 
 def test_one_for_all_time_is_shown_in_every_zone(admin_client, settings):
@@ -278,7 +278,7 @@ def test_the_codes_schedules_are_to_look_at(admin_client):
     html = page(admin_client, url(schedule))
     assert 'name="_save"' not in html and "deletelink" not in html
     assert line_of(html, "expression") == "0 3 * * *"
-    assert "None is to come" not in html
+    assert "no upcoming ticks" not in html
     assert admin_client.post(url(schedule), typed()).status_code == 403
     html = chosen(admin_client, "delete_selected", schedule)
     assert "Cannot delete" in html and "comes from the code" in html

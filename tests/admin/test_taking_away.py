@@ -38,12 +38,12 @@ def test_release(admin_client):
     assert [
         (words[1], words[2].startswith("not changed")) for words in table(html)
     ] == [*[("1", True), ("2", False), ("1", True), ("1", True), ("1", True)]]
-    assert 'value="Release: 2 jobs"' in html and "may run twice at one time" in html
+    assert 'value="Release: 2 jobs"' in html and "may run twice at the same time" in html
     assert row(stopped)["status"] == "running"
     html = confirmed(admin_client, html)
     assert "1 job was taken from its worker and waits again." in html
-    assert "1 job was taken from its worker and is cancelled, as it was asked" in html
-    assert "4 jobs were not changed, since they did not run: " in html
+    assert "1 job was taken from its worker and is cancelled, as requested" in html
+    assert "4 jobs were not changed, since they were not running: " in html
     assert states() == [
         *("pending", "pending", "succeeded", "failed", "cancelled", "cancelled")
     ]
@@ -65,7 +65,7 @@ def test_delete(admin_client):
     assert "4 jobs are deleted." in html
     running = jobs["leased"]
     assert f"1 job was not deleted, since it runs: {running.pk}." in html
-    assert f"1 job was not deleted, since its dedup window lasts: {kept.pk}." in html
+    assert f"1 job was not deleted, since its dedup window is still open: {kept.pk}." in html
     assert set(Job.objects.all()) == {running, kept}
     entries = LogEntry.objects.filter(action_flag=DELETION, user__username="admin")
     assert sorted(entries.values_list("object_repr", flat=True)) == sorted(
@@ -87,7 +87,7 @@ def test_178_a_job_that_is_claimed_while_a_user_reads_the_page(admin_client):
     assert f"1 job was not deleted, since it runs: {held.id}." in html
     assert row(job) == before
     html = confirmed(admin_client, releasing)
-    assert f"1 job was not changed, since it did not run: {other.pk}." in html
+    assert f"1 job was not changed, since it was not running: {other.pk}." in html
     assert row(other)["status"] == "failed"
     assert logged() == []
 
@@ -100,10 +100,10 @@ def test_a_run_that_began_after_the_page_was_shown(admin_client):
     [held] = claim()
     assert held.id == job.pk
     told = confirmed(admin_client, html)
-    assert f"since a worker has begun it anew meanwhile: {job.pk}." in told
+    assert f"since a worker has claimed it again: {job.pk}." in told
     assert "1 job was taken from its worker and waits again." in told
     response = admin_client.post(f"{JOBS}{job.pk}/release/", fields(form), follow=True)
-    assert "has begun it anew meanwhile" in response.content.decode()
+    assert "has claimed it again" in response.content.decode()
     assert row(job)["processing_token"] == held.token
     for runs in ("soon", f"{job.pk}", f"{job.pk}:", "1:2:3"):
         bad = {**fields(form), "runs": runs}

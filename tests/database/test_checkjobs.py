@@ -50,7 +50,7 @@ def test_not_well(check):
         code, out = check()
     assert code == 1
     assert out == (
-        "Queue 'mail': the oldest ready job has waited for 6 minutes, more than 5 "
+        "Queue 'mail': the oldest ready job has waited for 6 minutes; the limit is 5 "
         "minutes.\nQueue 'mail' has ready jobs, and no live worker takes it. manage.py "
         "runjobs starts one.\n"
     )
@@ -67,8 +67,8 @@ def test_failures_and_vanished_workers(check):
     code, out = check("--max-failures=0", "--window=2h", "--max-silent=0")
     assert code == 1
     assert out.splitlines() == [
-        "1 job failed within 2 hours, more than 0.",
-        "1 worker vanished without a word, more than 0: host:7:abc.",
+        "1 job failed within 2 hours; the limit is 0.",
+        "1 worker vanished without shutting down (the limit is 0): host:7:abc.",
         NO_WORKER,
     ]
 
@@ -86,7 +86,7 @@ def test_overdue_schedules(check):
     make(name="late", next_tick=DatabaseNow(-610))
     assert check() == (
         1,
-        "Schedule 'late': its tick is overdue for 10 minutes, more than 5 minutes.\n",
+        "Schedule 'late': its tick is overdue by 10 minutes (the limit is 5 minutes).\n",
     )
     assert check("--max-late=none")[0] == check("--max-late=1h")[0] == 0
     assert check("--queue=mail")[0] == 0

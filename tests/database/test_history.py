@@ -95,9 +95,9 @@ def test_by_a_schedule():
     assert event.data == {"schedule": "s", "tick": job.tick}
     mine = Schedule.objects.filter(name="s")
     [(plain, _)] = mine.run_now()
-    assert told(plain, Kind.DISPATCHED).endswith("“s”, beside its ticks.")
+    assert told(plain, Kind.DISPATCHED).endswith("“s” as an extra run.")
     [(job, _)] = mine.run_now(by="ann")
-    assert told(job, Kind.DISPATCHED).endswith("“s”, beside its ticks, by ann.")
+    assert told(job, Kind.DISPATCHED).endswith("“s” as an extra run, by ann.")
 
 
 def test_when_it_is_due():
@@ -109,7 +109,7 @@ def test_when_it_is_due():
     assert kinds(job) == ["dispatched", "made_due"]
     assert told(job, Kind.MADE_DUE) == "Made due at once by ann."
     delayed = JobFactory(created_at=DatabaseNow(-60))
-    assert told(delayed, Kind.DUE) == "Its time came."
+    assert told(delayed, Kind.DUE) == "It became due."
 
 
 def test_dispatches_that_it_answered():
@@ -155,13 +155,13 @@ def test_what_waits_for_its_next_attempt():
     error = {"message": "m", "at": "no time", "attempt": 1}
     settle(*claim(), RetryLater(timedelta(600), error))
     assert kinds(job) == ["dispatched", "attempt_failed", "claimed", "due"]
-    assert told(job, Kind.DUE) == "It is to run again then."
+    assert told(job, Kind.DUE) == "Its next run is due then."
 
 
 @pytest.mark.parametrize(
     ("how", "more"),
     [
-        ("killed by SIGKILL", ", as the system does when memory runs out."),
+        ("killed by SIGKILL", ". The system may have run out of memory."),
         ("exited with code 3", "."),
     ],
 )
@@ -195,7 +195,7 @@ def test_a_lease_that_is_renewed():
     )
     Job.objects.renew(held.token)
     event = job.timeline()[-1]
-    assert event.words.endswith("renewed again, as it was so far.")
+    assert event.words.endswith("renewed again.")
     assert event.at == Job.objects.get().processing_until
     assert event.data["renewed"] is True
 
@@ -206,11 +206,11 @@ def test_a_lease_that_is_renewed():
         (changes.WORKER_STOPS, f"Given back by {WORKER}, which was stopped."),
         (
             changes.NEIGHBOUR_TIMEOUT,
-            f"Given back: {WORKER} was killed for a job beside",
+            f"Given back: {WORKER} was killed because another of",
         ),
         (
             changes.LEASE_LOST,
-            f"Given back by {WORKER}, which had to take its lease for",
+            f"Given back by {WORKER}, which could no longer be sure of",
         ),
         ("of a later release", "Given back."),
     ],
@@ -264,8 +264,8 @@ def test_steps_and_progress():
 @pytest.mark.parametrize(
     ("said", "words", "detail"),
     [
-        ({"done": 1, "total": 4, "text": "a"}, "It has come to 1 of 4.", "a"),
-        ({"done": 1, "total": None, "text": ""}, "It has come to 1.", ""),
+        ({"done": 1, "total": 4, "text": "a"}, "Progress: 1 of 4.", "a"),
+        ({"done": 1, "total": None, "text": ""}, "Progress: 1.", ""),
         ("half", "Its progress:", "half"),
     ],
 )
@@ -286,7 +286,7 @@ def test_cancelled():
     assert kinds(waiting) == ["dispatched", "cancelled"]
     assert told(waiting, Kind.CANCELLED) == "Cancelled by admin: ann."
     words = told(running, Kind.CANCEL_REQUESTED)
-    assert words == "A cancel was asked for by admin: ann."
+    assert words == "Cancel requested by admin: ann."
     old = JobFactory(cancelled=True)  # by a release that kept no events
     assert kinds(old)[-2:] == ["cancel_requested", "cancelled"]
 
@@ -295,7 +295,7 @@ def test_retried_by_hand():
     job = JobFactory(succeeded=True, result=None)
     with dispatched_by("ann"):
         job.retry()
-    assert told(job, Kind.RETRIED) == "To be run again, in a new round, by ann."
+    assert told(job, Kind.RETRIED) == "Set to run again by ann, in a new round."
 
 
 def test_superseded():

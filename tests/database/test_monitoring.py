@@ -92,7 +92,7 @@ def test_a_ready_job_has_waited_for_long():
     [problem] = health("default", Limits()).problems
     assert problem.kind == "age" and 361 <= problem.data["age"] < 420
     assert problem.sentence == (
-        "Queue 'mail': the oldest ready job has waited for 6 minutes, more than 5 minutes."
+        "Queue 'mail': the oldest ready job has waited for 6 minutes; the limit is 5 minutes."
     )
     assert problems(max_age=600) == problems(max_age=None) == []
     assert problems(queues=("video",)) == []
@@ -216,7 +216,7 @@ def test_it_is_not_well_because_nothing_was_checked(monkeypatch):
     few = {"max_age": None, "need_workers": False}
     assert problems(max_failures=5, **few) == []
     [problem] = health("default", Limits(max_failures=4, **few)).problems
-    assert problem.sentence == "5 jobs or more failed within 1 hour, more than 4."
+    assert problem.sentence == "5 jobs or more failed within 1 hour; the limit is 4."
     assert problems(max_failures=0, queues=("zz",), **few) == ["failures"]
 
 

@@ -140,7 +140,7 @@ def test_cancelled():
     job = JobFactory(cancelled=True, claims=1)
     cause = only(job, Kind.CANCELLED)
     assert cause.data["requested_at"] == job.cancel_requested_at
-    assert "that was asked for at" in cause.sentence
+    assert "after a request at" in cause.sentence
 
 
 # --- It runs
@@ -305,7 +305,7 @@ def test_blocked_by_its_concurrency_key(worker):
     assert told.data == {"key": "tenant:7", "limit": 2, "jobs": ids(running)}
     assert f"running jobs: {running[0].pk}, {running[1].pk}." in told.sentence
     Job.objects.running().delete()
-    assert "one is free" in only(job, Kind.BLOCKED).sentence
+    assert "is free" in only(job, Kind.BLOCKED).sentence
 
 
 def test_waits_for_a_group(worker):
@@ -491,7 +491,7 @@ def test_a_follower_tells_how_far_its_predecessors_are():
     assert f"2 jobs that have not ended yet, the oldest being job {first.pk}." in str(
         job.why()[0]
     )
-    for status, words in ("succeeded", "it starts"), ("failed", "it is cancelled"):
+    for status, words in ("succeeded", "will unblock it"), ("failed", "will cancel it"):
         Job.objects.exclude(pk=job.pk).update(
             status=status, finished_at=first.created_at
         )
