@@ -180,15 +180,15 @@ def begun(job: Any, now: datetime) -> Iterator[Event]:
     yield _dispatched(job)
     if job.suppressed:
         sentence = ngettext(
-            '%(count)d later dispatch had the same dedup id and made no new job.',
-            '%(count)d later dispatches had the same dedup id and made no new job; this was the '
-'last.',
+            "%(count)d later dispatch had the same dedup id and made no new job.",
+            "%(count)d later dispatches had the same dedup id and made no new job; this was the "
+            "last.",
             job.suppressed,
         )
         data = {"count": job.suppressed}
         yield Event(job.last_suppressed_at, Kind.SUPPRESSED, sentence % data, data=data)
     if job.rerun:
-        sentence = _('Another run was requested. It begins when this one ends.')
+        sentence = _("Another run was requested. It begins when this one ends.")
         yield Event(job.last_suppressed_at, Kind.RERUN_ASKED, sentence)
     yield from _due(job, now)
     if job.status == Status.PENDING and job.expires_at and job.started_at is None:
@@ -214,10 +214,10 @@ def _dispatched(job: Any) -> Event:
             "Dispatched by the schedule “%(schedule)s”, for its tick at %(tick)s."
         )
     else:
-        sentence = _('Dispatched from the schedule “%(schedule)s” as an extra run.')
+        sentence = _("Dispatched from the schedule “%(schedule)s” as an extra run.")
         if by:
             sentence = _(
-                'Dispatched from the schedule “%(schedule)s” as an extra run, by %(by)s.'
+                "Dispatched from the schedule “%(schedule)s” as an extra run, by %(by)s."
             )
     return Event(
         job.created_at, Kind.DISPATCHED, sentence % words, data=_known_of(data)
@@ -228,7 +228,9 @@ def _due(job: Any, now: datetime) -> Iterator[Event]:
     if job.expires_at and job.started_at is None and job.expires_at <= job.run_at:
         return  # it expires before its time comes
     if job.run_at > now and job.status == Status.PENDING:
-        sentence = _('Its next run is due then.') if job.claims else _("It is due then.")
+        sentence = (
+            _("Its next run is due then.") if job.claims else _("It is due then.")
+        )
         yield Event(job.run_at, Kind.DUE, sentence)
     elif (
         job.run_at > job.created_at + _AT_ONCE
@@ -236,7 +238,7 @@ def _due(job: Any, now: datetime) -> Iterator[Event]:
         and not any(one["kind"] == changes.MADE_DUE for one in changes.read(job.events))
     ):
         # A retry or a snooze would have moved run_at past the first claim: this is the first time.
-        yield Event(job.run_at, Kind.DUE, _('It became due.'))
+        yield Event(job.run_at, Kind.DUE, _("It became due."))
 
 
 # What people or its own task did to a job, and its being given back
@@ -272,7 +274,7 @@ def by_hand(job: Any) -> Iterator[Event]:
             yield Event(at, Kind(kind), sentence, detail, data)
     if job.cancel_requested_at is not None and not asked:
         at = job.cancel_requested_at
-        yield Event(at, Kind.CANCEL_REQUESTED, _('Cancel requested.'))
+        yield Event(at, Kind.CANCEL_REQUESTED, _("Cancel requested."))
 
 
 def _words() -> dict[str, tuple[str, str]]:
@@ -280,16 +282,18 @@ def _words() -> dict[str, tuple[str, str]]:
     return {
         changes.CANCELLED: (_("Cancelled."), _("Cancelled by %(by)s.")),
         changes.CANCEL_REQUESTED: (
-            _('Cancel requested.'),
-            _('Cancel requested by %(by)s.'),
+            _("Cancel requested."),
+            _("Cancel requested by %(by)s."),
         ),
         changes.SUPERSEDED: (
             _("Superseded by a newer job of its concurrency key."),
-            _('Superseded by a newer job of its concurrency key, dispatched by %(by)s.'),
+            _(
+                "Superseded by a newer job of its concurrency key, dispatched by %(by)s."
+            ),
         ),
         changes.RETRIED: (
-            _('Set to run again, in a new round.'),
-            _('Set to run again by %(by)s, in a new round.'),
+            _("Set to run again, in a new round."),
+            _("Set to run again by %(by)s, in a new round."),
         ),
         changes.MADE_DUE: (_("Made due at once."), _("Made due at once by %(by)s.")),
         changes.CHANGED: (
@@ -331,12 +335,12 @@ def _released(data: dict[str, Any]) -> str:
             sentence = _("Given back by %(worker)s, which was stopped.")
         case changes.NEIGHBOUR_TIMEOUT:
             sentence = _(
-                'Given back: %(worker)s was killed because another of its jobs did not stop at '
-'its time limit.'
+                "Given back: %(worker)s was killed because another of its jobs did not stop at "
+                "its time limit."
             )
         case changes.LEASE_LOST:
             sentence = _(
-                'Given back by %(worker)s, which could no longer be sure of its lease.'
+                "Given back by %(worker)s, which could no longer be sure of its lease."
             )
         case changes.BY_HAND if data.get("by"):
             sentence = _("Taken from its worker by %(by)s.")
@@ -369,8 +373,8 @@ def claims(job: Any, now: datetime) -> Iterator[Event]:
     others = job.claims - len(known)
     if others > 0:
         sentence = ngettext(
-            'In between it was claimed %(count)d more time. The time was not recorded.',
-            'In between it was claimed %(count)d more times. The times were not recorded.',
+            "In between it was claimed %(count)d more time. The time was not recorded.",
+            "In between it was claimed %(count)d more times. The times were not recorded.",
             others,
         )
         data: dict[str, Any] = {"count": others}
@@ -420,9 +424,7 @@ def _lease(job: Any, now: datetime) -> Event:
     if until <= now:
         sentence = _("The lease of %(worker)s ended without a renewal.")
     elif renewed:
-        sentence = _(
-            'The lease of %(worker)s ends, unless it is renewed again.'
-        )
+        sentence = _("The lease of %(worker)s ends, unless it is renewed again.")
     else:
         sentence = _("The lease of %(worker)s ends, unless it is renewed.")
     return Event(until, Kind.LEASE_ENDS, sentence % words, data=data)
@@ -448,7 +450,7 @@ def _lost(entry: dict[str, Any], how: str) -> Event:
     sentence = _("Its worker %(worker)s was lost: %(how)s.")
     if how == _KILLED:
         sentence = _(
-            'Its worker %(worker)s was lost: %(how)s. The system may have run out of memory.'
+            "Its worker %(worker)s was lost: %(how)s. The system may have run out of memory."
         )
     data = {**_facts(entry), "how": how}
     return Event(
@@ -506,9 +508,9 @@ def progress(job: Any) -> Iterator[Event]:
         yield Event(None, Kind.PROGRESS, _("Its progress:"), str(said))
         return
     words = {name: said.get(name) for name in ("done", "total", "text")}
-    sentence = _('Progress: %(done)s of %(total)s.')
+    sentence = _("Progress: %(done)s of %(total)s.")
     if words["total"] is None:
-        sentence = _('Progress: %(done)s.')
+        sentence = _("Progress: %(done)s.")
     yield Event(
         None, Kind.PROGRESS, sentence % words, str(words["text"] or ""), dict(words)
     )

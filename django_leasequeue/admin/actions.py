@@ -79,10 +79,10 @@ _ENDED: dict[str, Any] = dict.fromkeys(FINAL, _("not changed: it has ended"))
 # Answers of every action; some say more of jobs that are locked.
 _OTHERS = {
     "busy": ngettext_lazy(
-        '%(count)d job was not changed, since another transaction has locked it; try again: '
-'%(jobs)s.',
-        '%(count)d jobs were not changed, since another transaction has locked them; try again: '
-'%(jobs)s.',
+        "%(count)d job was not changed, since another transaction has locked it; try again: "
+        "%(jobs)s.",
+        "%(count)d jobs were not changed, since another transaction has locked them; try again: "
+        "%(jobs)s.",
         "count",
     ),
     "gone": ngettext_lazy(
@@ -91,10 +91,10 @@ _OTHERS = {
         "count",
     ),
     "refused": ngettext_lazy(
-        '%(count)d job may not have been changed because of a database error (see the log): '
-'%(jobs)s.',
-        '%(count)d jobs may not have been changed because of a database error (see the log): '
-'%(jobs)s.',
+        "%(count)d job may not have been changed because of a database error (see the log): "
+        "%(jobs)s.",
+        "%(count)d jobs may not have been changed because of a database error (see the log): "
+        "%(jobs)s.",
         "count",
     ),
 }
@@ -107,7 +107,7 @@ CANCEL = JobAction(
     effects={
         Status.PENDING: _("is cancelled at once"),
         Status.RUNNING: _(
-            'is asked to stop; a task that does not check for this runs to its end'
+            "is asked to stop; a task that does not check for this runs to its end"
         ),
         **_ENDED,
     },
@@ -140,8 +140,8 @@ RETRY = JobAction(
     },
     answers={
         "retried": ngettext_lazy(
-            '%(count)d job will run again.',
-            '%(count)d jobs will run again.',
+            "%(count)d job will run again.",
+            "%(count)d jobs will run again.",
             "count",
         ),
         "conflicts": ngettext_lazy(
@@ -158,10 +158,10 @@ RETRY = JobAction(
         ),
         **_OTHERS,
         "busy": ngettext_lazy(
-            '%(count)d job was not changed, since another transaction has locked it or its dedup '
-'id; try again: %(jobs)s.',
-            '%(count)d jobs were not changed, since another transaction has locked them or their '
-'dedup ids; try again: %(jobs)s.',
+            "%(count)d job was not changed, since another transaction has locked it or its dedup "
+            "id; try again: %(jobs)s.",
+            "%(count)d jobs were not changed, since another transaction has locked them or their "
+            "dedup ids; try again: %(jobs)s.",
             "count",
         ),
     },
@@ -181,8 +181,8 @@ RUN = JobAction(
             "%(count)d job is due now.", "%(count)d jobs are due now.", "count"
         ),
         "unchanged": ngettext_lazy(
-            '%(count)d job was not changed, since it was already due: %(jobs)s.',
-            '%(count)d jobs were not changed, since they were already due: %(jobs)s.',
+            "%(count)d job was not changed, since it was already due: %(jobs)s.",
+            "%(count)d jobs were not changed, since they were already due: %(jobs)s.",
             "count",
         ),
         "not_waiting": ngettext_lazy(
@@ -198,10 +198,10 @@ CHANGE_JOBS = JobAction(
     # "change" is the address of a job's page.
     name="modify",
     action=actions.CHANGE,
-    selected=_('Change the selected pending jobs'),
+    selected=_("Change the selected pending jobs"),
     title=_("Change jobs?"),
     effects={
-        Status.PENDING: _('gets the values that you enter below, and keeps the others'),
+        Status.PENDING: _("gets the values that you enter below, and keeps the others"),
         Status.RUNNING: _("not changed: it runs"),
         **_ENDED,
     },
@@ -210,15 +210,15 @@ CHANGE_JOBS = JobAction(
             "%(count)d job is changed.", "%(count)d jobs are changed.", "count"
         ),
         "unchanged": ngettext_lazy(
-            '%(count)d job was not changed, since it already had these values: %(jobs)s.',
-            '%(count)d jobs were not changed, since they already had these values: %(jobs)s.',
+            "%(count)d job was not changed, since it already had these values: %(jobs)s.",
+            "%(count)d jobs were not changed, since they already had these values: %(jobs)s.",
             "count",
         ),
         "conflicts": ngettext_lazy(
-            '%(count)d job was not changed, since another has its dedup id in the new queue: '
-'%(jobs)s.',
-            '%(count)d jobs were not changed, since others have their dedup ids in the new queue: '
-'%(jobs)s.',
+            "%(count)d job was not changed, since another has its dedup id in the new queue: "
+            "%(jobs)s.",
+            "%(count)d jobs were not changed, since others have their dedup ids in the new queue: "
+            "%(jobs)s.",
             "count",
         ),
         "not_waiting": RUN.answers["not_waiting"],
@@ -235,8 +235,8 @@ RELEASE = JobAction(
     effects={
         Status.PENDING: _("not changed: it waits"),
         Status.RUNNING: _(
-            'is taken from its worker and waits again, or is cancelled if that was requested. '
-'Until the worker notices, the job may run twice at the same time'
+            "is taken from its worker and waits again, or is cancelled if that was requested. "
+            "Until the worker notices, the job may run twice at the same time"
         ),
         **_ENDED,
     },
@@ -247,18 +247,18 @@ RELEASE = JobAction(
             "count",
         ),
         "cancelled": ngettext_lazy(
-            '%(count)d job was taken from its worker and is cancelled, as requested.',
-            '%(count)d jobs were taken from their workers and are cancelled, as requested.',
+            "%(count)d job was taken from its worker and is cancelled, as requested.",
+            "%(count)d jobs were taken from their workers and are cancelled, as requested.",
             "count",
         ),
         "not_running": ngettext_lazy(
-            '%(count)d job was not changed, since it was not running: %(jobs)s.',
-            '%(count)d jobs were not changed, since they were not running: %(jobs)s.',
+            "%(count)d job was not changed, since it was not running: %(jobs)s.",
+            "%(count)d jobs were not changed, since they were not running: %(jobs)s.",
             "count",
         ),
         "claimed_since": ngettext_lazy(
-            '%(count)d job was not changed, since a worker has claimed it again: %(jobs)s.',
-            '%(count)d jobs were not changed, since workers have claimed them again: %(jobs)s.',
+            "%(count)d job was not changed, since a worker has claimed it again: %(jobs)s.",
+            "%(count)d jobs were not changed, since workers have claimed them again: %(jobs)s.",
             "count",
         ),
         **_OTHERS,
@@ -271,9 +271,9 @@ REMOVE = JobAction(
     selected=_("Delete the selected jobs"),
     title=_("Delete jobs?"),
     effects={
-        Status.PENDING: _('is deleted and never runs'),
+        Status.PENDING: _("is deleted and never runs"),
         Status.RUNNING: _("not changed: it runs"),
-        **dict.fromkeys(FINAL, _('is deleted, unless its dedup window is still open')),
+        **dict.fromkeys(FINAL, _("is deleted, unless its dedup window is still open")),
     },
     answers={
         "removed": ngettext_lazy(
@@ -285,8 +285,8 @@ REMOVE = JobAction(
             "count",
         ),
         "in_window": ngettext_lazy(
-            '%(count)d job was not deleted, since its dedup window is still open: %(jobs)s.',
-            '%(count)d jobs were not deleted, since their dedup windows are still open: %(jobs)s.',
+            "%(count)d job was not deleted, since its dedup window is still open: %(jobs)s.",
+            "%(count)d jobs were not deleted, since their dedup windows are still open: %(jobs)s.",
             "count",
         ),
         **_OTHERS,

@@ -11,6 +11,7 @@ from urllib.parse import urlencode
 
 import django
 from django.contrib import admin
+from django.contrib.admin.helpers import ActionForm
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.utils import flatten_fieldsets, quote
 from django.contrib.admin.views.main import ChangeList
@@ -63,6 +64,14 @@ class NarrowList(ChangeList):
         return rows.only(*self.model_admin.listed_fields)
 
 
+class ThemedActionForm(ActionForm):
+    """Django's form of actions, with what django-unfold needs to show its button."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.fields["action"].widget.attrs["x-model"] = "action"
+
+
 class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     """Rows that only the queue itself writes: shown, and nothing else."""
 
@@ -75,6 +84,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     show_full_result_count = False
     show_facets = admin.ShowFacets.NEVER
     actions: Any = None
+    action_form = ThemedActionForm
 
     class Media:
         css = {"all": ["leasequeue/admin.css"]}
@@ -191,5 +201,6 @@ if TYPE_CHECKING:
         newest_steps: list[Any]
         last_error: str
         worker_is_live: bool
+        queue_is_paused: bool
 else:
     JobRow = Job

@@ -6,6 +6,7 @@ from typing import Any
 from django import forms
 from django.core.exceptions import ValidationError
 from django.db.models import QuerySet
+from django.utils import timezone
 from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 
@@ -46,7 +47,9 @@ class ChangeForm(forms.Form):
     max_attempts = forms.IntegerField(**_options("max_attempts"))
     args = _JSONField(
         **_options("args"),
-        help_text=_('These and the keyword arguments replace all arguments of the job.'),
+        help_text=_(
+            "These and the keyword arguments replace all arguments of the job."
+        ),
     )
     kwargs = _JSONField(**_options("kwargs"))
 
@@ -68,6 +71,8 @@ class ChangeForm(forms.Form):
             shown += _DATA
         initial = {} if job is None else {name: getattr(job, name) for name in shown}
         super().__init__(data, initial=initial)
+        zone = timezone.get_current_timezone_name()
+        self.fields["run_at"].help_text = _("Time zone: %(zone)s") % {"zone": zone}
         if not may_see:
             for name in _DATA:
                 del self.fields[name]

@@ -159,7 +159,7 @@ def _gaps(bars: list[Bar]) -> Iterator[tuple[int, int]]:
 
 def _summary(bars: list[Bar]) -> str:
     if not any(bar.counted for bar in bars):
-        return _('Nothing is counted yet. Workers count jobs once a minute.')
+        return _("Nothing is counted yet. Workers count jobs once a minute.")
     sums = {
         name: number(sum(getattr(bar, name) for bar in bars))
         for name in ("succeeded", "failed", "cancelled")

@@ -121,7 +121,7 @@ class DashboardAdmin(ReadOnlyAdmin):
             self.log_change(request, Queue(name=name), logged)
             self.message_user(request, message % {"name": name}, messages.SUCCESS)
         else:
-            text = _('“%(name)s” was already in that state; nothing was changed.')
+            text = _("“%(name)s” was already in that state; nothing was changed.")
             self.message_user(request, text % {"name": name}, messages.WARNING)
 
 

@@ -188,7 +188,7 @@ def pretty(value: Any) -> str:
     if isinstance(value, BrokenJSON):
         return format_html(
             '<p class="leasequeue-broken">{}</p><pre>{}</pre>',
-            _('This is not valid JSON:'),
+            _("This is not valid JSON:"),
             visible(value),
         )
     return format_html("<pre>{}</pre>", json_text(value))

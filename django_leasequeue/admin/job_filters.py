@@ -101,6 +101,13 @@ class GroupFilter(ExactFilter):
     parameter_name = "group"
 
 
+class WorkerFilter(ExactFilter):
+    """A worker, by a link from its page or from the dashboard."""
+
+    title = _("worker")
+    parameter_name = "worker"
+
+
 class StateFilter(admin.SimpleListFilter):
     """Pending jobs by what they wait for."""
 

@@ -4,6 +4,7 @@ What people filter and search for is found by an index where there is one, else 
 to where the list begins. The list says how far it has looked, and links to one that goes on there.
 """
 
+import math
 from collections.abc import Iterable, Iterator
 from functools import cached_property
 from typing import Any, cast
@@ -150,6 +151,10 @@ class JobList(NarrowList):
         return self.where.sorted(self.reach.sure)
 
     def get_results(self, request: HttpRequest) -> None:
+        if self.query and self.found:
+            # A search ends by the clock, so it may find fewer pages than it did a moment ago.
+            pages = math.ceil(len(self.found) / self.list_per_page)
+            self.page_num = min(self.page_num, pages)
         super().get_results(request)
         if self.found is None:
             self.is_cut = self.paginator.is_cut

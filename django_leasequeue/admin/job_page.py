@@ -29,8 +29,8 @@ from django_leasequeue.dedup import has_expired, holds, with_window
 from django_leasequeue.history import LONGEST_RESULT, run_time
 from django_leasequeue.jobs import dependencies
 from django_leasequeue.jobs.causes import in_short, last_error
-from django_leasequeue.jobs.search import state_of
-from django_leasequeue.models import GroupWait, Job, Step, Worker
+from django_leasequeue.jobs.search import State, state_of
+from django_leasequeue.models import GroupWait, Job, Queue, Step, Worker
 from django_leasequeue.states import (
     AWAITS_JOBS,
     AWAITS_SLOT,
@@ -72,7 +72,9 @@ def state(job: JobRow) -> str:
 
 def read_details(jobs: QuerySet[JobRow], may_see: bool) -> None:
     """Read what details() shows of one page of jobs. `may_see`: the messages of errors."""
-    failed = {job.pk: job for job in jobs if job.status == Status.FAILED}
+    failed = {
+        job.pk: job for job in jobs if job.status == Status.FAILED or _is_retrying(job)
+    }
     rows = Job.objects.using(jobs.db).filter(pk__in=failed).order_by()
     errors = dict(rows.values_list("pk", "errors"))
     for pk, job in failed.items():
@@ -85,10 +87,20 @@ def read_details(jobs: QuerySet[JobRow], may_see: bool) -> None:
     live = set(workers.live().values_list("name", flat=True))
     for job in running:
         job.worker_is_live = job.worker in live
+    waiting_in = {job.queue for job in jobs if job.status == Status.PENDING}
+    queues = Queue.objects.using(jobs.db).filter(name__in=waiting_in)
+    paused = set(queues.paused().values_list("name", flat=True))
+    for job in jobs:
+        job.queue_is_paused = job.queue in paused
+
+
+def _is_retrying(job: JobRow) -> bool:
+    found = state_of(job.blocked, job.attempts, job.run_at, job.read_at)
+    return job.status == Status.PENDING and found is State.RETRYING
 
 
 def details(job: JobRow) -> str:
-    """Return for the list a failed job's error and time, or a running job's worker."""
+    """Return for the list a job's last error, its worker, or that its queue is paused."""
     lines = []
     if job.status == Status.FAILED and job.finished_at is not None:
         lines.append(("failed", display.visible(job.last_error, LONGEST_WORDS)))
@@ -102,6 +114,10 @@ def details(job: JobRow) -> str:
             lines.append(("failed", _("%s (not seen for a minute)") % job.worker))
         if job.cancel_requested_at is not None:
             lines.append(("cancelled", _("cancel requested")))
+    elif _is_retrying(job):
+        lines.append(("failed", display.visible(job.last_error, LONGEST_WORDS)))
+    if job.status == Status.PENDING and job.queue_is_paused:
+        lines.append(("cancelled", _("queue is paused")))
     return format_html_join("", '<div class="leasequeue-{}">{}</div>', lines)
 
 
@@ -165,7 +181,9 @@ def _waiting(job: JobRow, now: datetime) -> Any:
     elif job.blocked in GROUP_WAITS:
         text = _("waits for a group, due for %(span)s") % {"span": _between(due, now)}
     else:
-        text = _("has waited for %(span)s") % {"span": _between(due, now)}
+        # As on the dashboard, time spent blocked is no wait for a worker.
+        ready = max(due, job.unblocked_at or due)
+        text = _("has waited for %(span)s") % {"span": _between(ready, now)}
     return _time_span(due, text, title)
 
 
@@ -219,7 +237,7 @@ def _schedule(job: Job, site: str) -> Iterator[tuple[str, Any]]:
     others = Job.objects.using(job._state.db).filter(schedule=job.schedule)
     earlier = others.filter(tick__lt=job.tick).order_by("-tick")
     later = others.filter(tick__gt=job.tick).order_by("tick")
-    for words, of_tick in ((_('previous tick'), earlier), (_('following tick'), later)):
+    for words, of_tick in ((_("previous tick"), earlier), (_("following tick"), later)):
         for pk, tick in of_tick.values_list("pk", "tick")[:1]:
             assert tick is not None
             yield words, format_html("{}, {}", _jobs([pk], site), local_time(tick))
@@ -245,7 +263,7 @@ def _group(job: Job, site: str) -> Iterator[tuple[str, Any]]:
     waits = GroupWait.objects.using(job._state.db).filter(group=job.group)
     waiting = list(waits.order_by("job").values_list("job", flat=True)[: NAMED + 1])
     if waiting:
-        yield _('waiting for this group'), _jobs(waiting, site)
+        yield _("waiting for this group"), _jobs(waiting, site)
 
 
 def _group_page(site: str, label: str, text: str) -> str:
@@ -272,7 +290,7 @@ def _of_its_key(job: Job, site: str) -> Iterator[tuple[str, Any]]:
     rows = Job.objects.using(job._state.db).order_by()
     others = [pk for pk in slots.holders(rows, job.concurrency_key) if pk != job.pk]
     if others:
-        yield _('running with the same concurrency key'), _jobs(others, site)
+        yield _("running with the same concurrency key"), _jobs(others, site)
 
 
 def _jobs(ids: list[int], site: str) -> str:
@@ -437,4 +455,4 @@ def _rule(job: JobRow) -> str:
 
 
 def _no_holder() -> str:
-    return _('no job, so the next dispatch gets it')
+    return _("no job, so the next dispatch gets it")

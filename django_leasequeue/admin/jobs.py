@@ -27,6 +27,7 @@ from django_leasequeue.admin.job_filters import (
     ScheduleFilter,
     StateFilter,
     TaskFilter,
+    WorkerFilter,
 )
 from django_leasequeue.admin.job_list import FoundPaginator, JobList
 from django_leasequeue.admin.job_page import (
@@ -133,6 +134,7 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
         "run_seconds",
         "finished_at",
         "blocked",
+        "unblocked_at",
         "attempts",
         "max_attempts",
         "recoveries",
@@ -150,14 +152,15 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
         TaskFilter,
         ScheduleFilter,
         GroupFilter,
+        WorkerFilter,
     )
     # By any other column the whole table would be sorted.
     sortable_by = ("id", "age")
     search_fields = ("id",)  # for the box to be there; `search` decides what is found
     search_help_text = _(
-        'Enter a job id, or text from a task name, group, dedup id or argument. To match one '
-'argument, write args.customer_id:42. Arguments are not searched if the task hides any, '
-'or is no longer in the code.'
+        "Enter a job id, or text from a task name, group, dedup id or argument. To match one "
+        "argument, write args.customer_id:42. Arguments are not searched if the task hides any, "
+        "or is no longer in the code."
     )
 
     fieldsets = (
@@ -286,7 +289,7 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
         """How long ago the job was dispatched, by the database's clock."""
         return display.age(job.created_at, job.read_at)
 
-    @admin.display(description=_('details'))
+    @admin.display(description=_("details"))
     def timing(self, job: JobRow) -> Any:
         """How long it waits, runs or ran, or when it is due, by the database's clock."""
         return format_html("{}{}", job_page.details(job), timing(job))
@@ -311,7 +314,7 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
         """Why the job is not running, or what it does instead."""
         return causes(job)
 
-    @admin.display(description=_('related jobs'))
+    @admin.display(description=_("related jobs"))
     def neighbours(self, job: JobRow) -> str:
         """Jobs, schedules and groups that the job has to do with."""
         return job_page.related_jobs(job, self.admin_site.name)

@@ -198,7 +198,7 @@ class QueueAdmin(ReadOnlyAdmin):
     @admin.display(description=_("state"))
     def state(self, queue: Queue) -> Any:
         """Whether it is paused."""
-        return _("paused") if queue.is_paused else _('open')
+        return _("paused") if queue.is_paused else _("open")
 
     @admin.display(description=_("since"))
     def since(self, queue: Any) -> str:

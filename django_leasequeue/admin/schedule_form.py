@@ -59,8 +59,8 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
         required=False,
         initial=dict,
         help_text=_(
-            'Options for its jobs: queue, priority, max_attempts, timeout, expires, group, meta, '
-'dedup, concurrency, rate. Example: {"queue": "mail", "priority": 10}.'
+            "Options for its jobs: queue, priority, max_attempts, timeout, expires, group, meta, "
+            'dedup, concurrency, rate. Example: {"queue": "mail", "priority": 10}.'
         ),
     )
 
@@ -91,14 +91,16 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
         fields = FIELDS
         help_texts = {
             "expression": _(
-                'For a cron line: minute, hour, day of month, month and day of week, as in 30 2 * '
-'* MON-FRI. For an interval: the number of seconds.'
+                "For a cron line: minute, hour, day of month, month and day of week, as in 30 2 * "
+                "* MON-FRI. For an interval: the number of seconds."
             ),
-            "tz": _('The time zone of the cron line, such as Europe/Paris.'),
-            "cap": _('With “run all”: the maximum number of missed ticks to run.'),
-            "starts_at": _('The schedule starts at this time. An interval counts from it.'),
-            "ends_at": _('The schedule has no ticks at or after this time.'),
-            "limit": _('The schedule ends after this many jobs.'),
+            "tz": _("The time zone of the cron line, such as Europe/Paris."),
+            "cap": _("With “run all”: the maximum number of missed ticks to run."),
+            "starts_at": _(
+                "The schedule starts at this time. An interval counts from it."
+            ),
+            "ends_at": _("The schedule has no ticks at or after this time."),
+            "limit": _("The schedule ends after this many jobs."),
         }
 
     def clean(self) -> dict[str, Any]:

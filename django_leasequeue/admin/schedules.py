@@ -151,7 +151,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         if may_delete and declared:
             lacking = set(lacking) - {self.opts.verbose_name}
             text = gettext_lazy(
-                '“%(name)s” comes from the code and would be created again. Pause it instead'
+                "“%(name)s” comes from the code and would be created again. Pause it instead"
             )
             protected = [*protected, *(text % {"name": one.name} for one in declared)]
         return to_delete, counts, lacking, protected
@@ -219,7 +219,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         except ValueError as error:
             return str(error)
         if not found:
-            return _('There are no upcoming ticks.')
+            return _("There are no upcoming ticks.")
         firings = [
             {
                 "local": date_format(one.local, _FORM),

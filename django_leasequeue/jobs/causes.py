@@ -180,7 +180,7 @@ def causes_of_ended(seen: JobView) -> list[Cause]:
             sentence = _("It was cancelled while it waited to run again, at %(at)s.")
     else:
         words["asked"] = local_time(asked)
-        sentence = _('It was cancelled at %(at)s, after a request at %(asked)s.')
+        sentence = _("It was cancelled at %(at)s, after a request at %(asked)s.")
     return [Cause(Kind.CANCELLED, sentence % words, data)]
 
 

@@ -119,8 +119,8 @@ def _later(row: dict[str, Any]) -> Cause:
     if "times" in row["errors"][-1]:
         data["times"] = row["errors"][-1]["times"]
         sentence = _(
-            'The last worker to claim it does not know its task. The job is offered to workers '
-'again at %(at)s, in %(in)s.'
+            "The last worker to claim it does not know its task. The job is offered to workers "
+            "again at %(at)s, in %(in)s."
         )
         return Cause(Kind.UNKNOWN_TASK, sentence % words, data)
     data |= {"attempts": row["attempts"], "max_attempts": row["max_attempts"]}
@@ -174,15 +174,15 @@ def _no_slot(key: str, limit: int, jobs: list[int]) -> Cause:
     }
     if not jobs:
         sentence = _(
-            'A slot of its concurrency key “%(key)s” is free. A worker will unblock the next job '
-'of that key shortly.'
+            "A slot of its concurrency key “%(key)s” is free. A worker will unblock the next job "
+            "of that key shortly."
         )
     else:
         sentence = ngettext(
-            'It waits for its turn: its concurrency key “%(key)s” allows %(count)d job at a time. '
-'Ids of the running jobs: %(jobs)s.',
-            'It waits for its turn: its concurrency key “%(key)s” allows %(count)d jobs at a '
-'time. Ids of the running jobs: %(jobs)s.',
+            "It waits for its turn: its concurrency key “%(key)s” allows %(count)d job at a time. "
+            "Ids of the running jobs: %(jobs)s.",
+            "It waits for its turn: its concurrency key “%(key)s” allows %(count)d jobs at a "
+            "time. Ids of the running jobs: %(jobs)s.",
             limit,
         )
         if len(jobs) > MOST_NAMED:
@@ -234,8 +234,8 @@ def _awaits_group(seen: JobView) -> list[Cause]:
         )
     elif not count:
         sentence = _(
-            'The group “%(group)s” that it waits for is done. The next worker to check will '
-'unblock the job.'
+            "The group “%(group)s” that it waits for is done. The next worker to check will "
+            "unblock the job."
         )
     else:
         sentence = ngettext(
@@ -256,8 +256,8 @@ def _awaits_jobs(seen: JobView) -> list[Cause]:
     data = {"left": found.left, "job": found.first_left, "failed": failed}
     if failed:
         sentence = _(
-            'It follows job %(failed)s, which did not succeed. The next worker to check will '
-'cancel it.'
+            "It follows job %(failed)s, which did not succeed. The next worker to check will "
+            "cancel it."
         )
     elif found.left:
         sentence = ngettext(
@@ -267,7 +267,7 @@ def _awaits_jobs(seen: JobView) -> list[Cause]:
         )
     else:
         sentence = _(
-            'The jobs that it follows have ended. The next worker to check will unblock it.'
+            "The jobs that it follows have ended. The next worker to check will unblock it."
         )
     return [Cause(Kind.AWAITS_JOBS, sentence % data, data)]
 
@@ -276,10 +276,10 @@ def _solo(row: dict[str, Any]) -> list[Cause]:
     if not row["suspect"]:
         return []
     sentence = ngettext(
-        '%(count)d worker was lost while it ran, so it must run alone. It waits for a process of '
-'its own.',
-        '%(count)d workers were lost while it ran, so it must run alone. It waits for a process '
-'of its own.',
+        "%(count)d worker was lost while it ran, so it must run alone. It waits for a process of "
+        "its own.",
+        "%(count)d workers were lost while it ran, so it must run alone. It waits for a process "
+        "of its own.",
         row["recoveries"],
     )
     data = {"recoveries": row["recoveries"]}
@@ -307,11 +307,11 @@ def _place(seen: JobView) -> Cause:
         )
         return Cause(Kind.BEHIND, sentence % words, data)
     sentence = ngettext(
-        'It is next in its queue, which has %(workers)d live worker. If it does not start, that '
-'worker is busy or died within the last minute, or an open transaction has locked the '
-'job.',
-        'It is next in its queue, which has %(workers)d live workers. If it does not start, they '
-'are busy or died within the last minute, or an open transaction has locked the job.',
+        "It is next in its queue, which has %(workers)d live worker. If it does not start, that "
+        "worker is busy or died within the last minute, or an open transaction has locked the "
+        "job.",
+        "It is next in its queue, which has %(workers)d live workers. If it does not start, they "
+        "are busy or died within the last minute, or an open transaction has locked the job.",
         len(takers),
     )
     return Cause(Kind.NEXT, sentence % words, data)
@@ -376,7 +376,9 @@ def causes_of_running(seen: JobView) -> list[Cause]:
     }
     words = {"worker": row["worker"], "until": local_time(row["processing_until"])}
     if row["processing_until"] > row["now"]:
-        held = _('%(worker)s runs it and keeps renewing its lease, which now lasts until %(until)s.')
+        held = _(
+            "%(worker)s runs it and keeps renewing its lease, which now lasts until %(until)s."
+        )
         if not is_live:
             held = _(
                 "%(worker)s has it on a lease until %(until)s, but has not been seen for a "
@@ -384,8 +386,8 @@ def causes_of_running(seen: JobView) -> list[Cause]:
             )
         return [Cause(Kind.RUNNING, held % words, data), *_cancel_requested(seen)]
     past = _(
-        'The lease of %(worker)s ended at %(until)s without a renewal. The next worker that looks '
-'for jobs recovers this one.'
+        "The lease of %(worker)s ended at %(until)s without a renewal. The next worker that looks "
+        "for jobs recovers this one."
     )
     return [
         Cause(Kind.LEASE_PAST, past % words, data),
@@ -399,7 +401,7 @@ def _cancel_requested(seen: JobView) -> list[Cause]:
     if at is None:
         return []
     sentence = _(
-        'A cancel was requested at %(at)s. The job stops when its task calls context.check(). '
-'Otherwise it runs to its end, and is cancelled unless it succeeds.'
+        "A cancel was requested at %(at)s. The job stops when its task calls context.check(). "
+        "Otherwise it runs to its end, and is cancelled unless it succeeds."
     )
     return [Cause(Kind.CANCEL_REQUESTED, sentence % {"at": local_time(at)}, {"at": at})]

@@ -169,8 +169,8 @@ def _ages(found: Figures, limits: Limits) -> Iterator[Problem]:
     for queue, age in _ready(found, limits):
         if most is not None and age > most:
             sentence = _(
-                'Queue %(queue)r: the oldest ready job has waited for %(age)s; the limit is '
-'%(limit)s.'
+                "Queue %(queue)r: the oldest ready job has waited for %(age)s; the limit is "
+                "%(limit)s."
             )
             data = {"queue": queue, "age": age, "limit": most}
             yield _problem("age", sentence, data, age=span(age), limit=span(most))
@@ -202,7 +202,7 @@ def _late(found: Figures, limits: Limits) -> Iterator[Problem]:
     for name, problem, tick, now in first:
         late = (now - tick).total_seconds()
         sentence = _(
-            'Schedule %(schedule)r: its tick is overdue by %(span)s (the limit is %(limit)s)'
+            "Schedule %(schedule)r: its tick is overdue by %(span)s (the limit is %(limit)s)"
         )
         data = {"schedule": name, "late": late, "limit": most}
         words = {"span": span(late), "limit": span(most)}
@@ -221,13 +221,13 @@ def _failing(found: Figures, limits: Limits) -> Iterator[Problem]:
     if count <= limits.max_failures:
         return
     sentence = ngettext(
-        '%(count)d job failed within %(span)s; the limit is %(limit)d.',
-        '%(count)d jobs failed within %(span)s; the limit is %(limit)d.',
+        "%(count)d job failed within %(span)s; the limit is %(limit)d.",
+        "%(count)d jobs failed within %(span)s; the limit is %(limit)d.",
         count,
     )
     if count >= most:
         sentence = _(
-            '%(count)d jobs or more failed within %(span)s; the limit is %(limit)d.'
+            "%(count)d jobs or more failed within %(span)s; the limit is %(limit)d."
         )
     data = {"count": count, "limit": limits.max_failures, "window": limits.window}
     yield _problem("failures", sentence, data, span=span(limits.window))
@@ -239,8 +239,8 @@ def _silent(found: Figures, limits: Limits) -> Iterator[Problem]:
     if limits.max_silent is None or count <= limits.max_silent:
         return
     sentence = ngettext(
-        '%(count)d worker vanished without shutting down (the limit is %(limit)d): %(names)s.',
-        '%(count)d workers vanished without shutting down (the limit is %(limit)d): %(names)s.',
+        "%(count)d worker vanished without shutting down (the limit is %(limit)d): %(names)s.",
+        "%(count)d workers vanished without shutting down (the limit is %(limit)d): %(names)s.",
         count,
     )
     data = {"workers": silent[:50], "count": count, "limit": limits.max_silent}

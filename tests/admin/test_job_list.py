@@ -8,7 +8,7 @@ import pytest
 from django_leasequeue.admin import JobAdmin, base, job_filters
 from django_leasequeue.clock import local_time
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, Queue
 from tests.admin.pages import (
     JOBS,
     NOON,
@@ -120,6 +120,45 @@ def test_errors_workers_and_states(admin_client):
         f"{JOBS}?task={job.task}",
     ):
         assert f'href="{url}"' in html
+
+
+def test_a_pending_job_says_what_it_waits_for(admin_client):
+    error = {"exception_class": "shop.Declined", "message": "no funds"}
+    JobFactory(scheduled=True, attempts=1, errors=[error])
+    JobFactory(
+        queue="mail",
+        run_at=DatabaseNow(-9 * 86400),
+        unblocked_at=DatabaseNow(-3 * 86400),
+    )
+    Queue.objects.pause("mail")
+    html = page(admin_client, JOBS)
+    assert "Declined: no funds" in html
+    assert "has waited for 3 days" in html
+    assert html.count("queue is paused") == 1
+
+
+def test_a_search_with_fewer_pages_than_before_shows_its_last(
+    admin_client, monkeypatch
+):
+    monkeypatch.setattr(JobAdmin, "list_per_page", 1)
+    oldest, _ = JobFactory.create_batch(2, args=["needle"])
+    assert listed(admin_client, "?q=needle&p=3") == [oldest.pk]
+
+
+def test_the_list_names_the_worker_that_it_is_filtered_by(admin_client):
+    job, _ = (JobFactory(leased=True, worker=name) for name in ("one", "other"))
+    assert listed(admin_client, "?worker=one") == [job.pk]
+    assert "By worker" in page(admin_client, f"{JOBS}?worker=one")
+    assert "By worker" not in page(admin_client, JOBS)
+
+
+def test_actions_have_the_attribute_that_unfold_needs(admin_client):
+    assert 'x-model="action"' in page(admin_client, JOBS)
+
+
+def test_the_form_of_a_change_names_its_time_zone(admin_client, settings):
+    html = page(admin_client, f"{JOBS}{JobFactory().pk}/modify/")
+    assert f"Time zone: {settings.TIME_ZONE}" in html
 
 
 def column_of(html, name):

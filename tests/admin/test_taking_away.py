@@ -38,7 +38,9 @@ def test_release(admin_client):
     assert [
         (words[1], words[2].startswith("not changed")) for words in table(html)
     ] == [*[("1", True), ("2", False), ("1", True), ("1", True), ("1", True)]]
-    assert 'value="Release: 2 jobs"' in html and "may run twice at the same time" in html
+    assert (
+        'value="Release: 2 jobs"' in html and "may run twice at the same time" in html
+    )
     assert row(stopped)["status"] == "running"
     html = confirmed(admin_client, html)
     assert "1 job was taken from its worker and waits again." in html
@@ -65,7 +67,10 @@ def test_delete(admin_client):
     assert "4 jobs are deleted." in html
     running = jobs["leased"]
     assert f"1 job was not deleted, since it runs: {running.pk}." in html
-    assert f"1 job was not deleted, since its dedup window is still open: {kept.pk}." in html
+    assert (
+        f"1 job was not deleted, since its dedup window is still open: {kept.pk}."
+        in html
+    )
     assert set(Job.objects.all()) == {running, kept}
     entries = LogEntry.objects.filter(action_flag=DELETION, user__username="admin")
     assert sorted(entries.values_list("object_repr", flat=True)) == sorted(
