@@ -420,7 +420,7 @@ def show_stats(console: Console) -> str | None:
     console.screen.gap()
     live = sum(worker.is_live for worker in found.workers)
     silent = len(found.workers) - live + found.more_workers
-    unseen = f"{silent} were not seen for a minute" if silent else ""
+    unseen = f"{silent} not seen for a minute" if silent else ""
     counts = "; ".join(filter(None, (f"{live} live", unseen)))
     console.screen.text(f"Workers: {counts}.")
     failed = plural(found.failed, "job")
@@ -496,8 +496,15 @@ def list_workers(console: Console) -> str | None:
         "version",
         "up",
     )
-    rows = (_worker_cells(one, runs[one.name]) for one in found)
-    console.screen.table(titles, rows, {"worker", "queues", "excluded"})
+    rows = [_worker_cells(one, runs[one.name]) for one in found]
+    if console.screen.fits(titles, rows):
+        console.screen.table(titles, rows, ())
+        return None
+    for name, state, seen, count, queues, excluded, version, up in rows:
+        console.screen.text(name)
+        console.screen.text(f"  {state}, seen {seen}, runs {plural(count, 'job')}")
+        console.screen.text(f"  queues {queues}; excluded {excluded or '-'}")
+        console.screen.text(f"  version {version or '-'}, up {up}")
     return None
 
 

@@ -353,6 +353,7 @@ def test_the_same_statements_for_any_number(admin_client, action):
         "remove": {"succeeded": True},
     }[action]
     few, many = JobFactory.create_batch(2, **made), JobFactory.create_batch(60, **made)
+    JobFactory()  # so that the list looks for paused queues both times
     page(admin_client, JOBS)
     sizes = []
     for jobs in (few, many):

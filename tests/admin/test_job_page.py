@@ -209,7 +209,7 @@ def test_holder_of_the_dedup_id(admin_client, dedup, end, words):
     assert line_of(html, "dedup_holder") == words.format(end=until)
     assert (line_of(html, "dedup_id"), line_of(html, "suppressed")) == ("k", "0")
     found = with_window(Job.objects.all()).get()
-    assert holds(found) is not words.startswith("nobody")
+    assert holds(found) is not words.startswith("no job")
 
 
 def test_dispatches_that_a_job_answered(admin_client):

@@ -48,7 +48,7 @@ def test_list_and_page(admin_client):
         for row in re.findall(r'<tr><td class="action.*?</tr>', html, re.S)
     ]
     rows = [row for row in rows if row[0] in ("mail", "post")]
-    assert [row[:2] for row in rows] == [["mail", "paused"], ["post", "runs"]]
+    assert [row[:2] for row in rows] == [["mail", "paused"], ["post", "open"]]
     assert "ann" in rows[0] and "bob" not in rows[0] and "bob" in rows[1]
     html = page(admin_client, f"{QUEUES}mail/change/")
     assert line_of(html, "paused_by") == "ann"
@@ -84,7 +84,7 @@ def test_queues_that_were_never_paused(admin_client, settings):
     JobFactory(queue="of-job", succeeded=True)
     for name in ("of-job", "of-setting", "default"):
         assert f'href="{QUEUES}{name}/change/"' in page(admin_client, QUEUES)
-    assert line_of(page(admin_client, f"{QUEUES}of-job/change/"), "state") == "runs"
+    assert line_of(page(admin_client, f"{QUEUES}of-job/change/"), "state") == "open"
     found = f"{QUEUES}?q=OF-"
     data = {"action": "pause", "_selected_action": "of-job", "select_across": 1}
     asked = admin_client.post(found, data)

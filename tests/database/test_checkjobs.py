@@ -91,7 +91,7 @@ def test_overdue_schedules(check):
     assert check("--max-late=none")[0] == check("--max-late=1h")[0] == 0
     assert check("--queue=mail")[0] == 0
     schedules.filter(name="late").update(problem="No worker knows its task.")
-    assert "5 minutes: No worker knows its task.\n" in check()[1]
+    assert "5 minutes): No worker knows its task.\n" in check()[1]
 
 
 def test_a_misspelt_queue(capsys):

@@ -117,7 +117,7 @@ def test_dispatches_that_it_answered():
     for _ in range(2):
         add.using(dedup="k").dispatch(1, 2)
     assert kinds(job) == ["dispatched", "suppressed"]
-    assert "answered 2 further dispatches" in told(job, Kind.SUPPRESSED)
+    assert "2 later dispatches" in told(job, Kind.SUPPRESSED)
     claim()
     add.using(dedup=Dedup("k", rerun=True)).dispatch(1, 2)
     assert "rerun_asked" in kinds(job)

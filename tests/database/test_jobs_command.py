@@ -91,6 +91,15 @@ def test_list_splits_no_name_on_a_narrow_terminal(jobs, monkeypatch):
         assert text in said.out
 
 
+def test_workers_fit_a_narrow_terminal(jobs, monkeypatch):
+    worker = make_worker(name="shop-worker-7d9c6b5f4-x2x9z:812:k3f9", exclude=["video"])
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    said = jobs("workers")
+    assert max(map(len, said.lines)) <= 80
+    assert worker.name in said.out and "video" in said.out
+
+
 def test_why_says_that_it_stopped_counting(jobs, monkeypatch):
     monkeypatch.setattr("django_leasequeue.jobs.why.MOST_COUNTED", 2)
     JobFactory.create_batch(3, group="import")
@@ -611,7 +620,7 @@ def test_stats(jobs):
     lines = [line.split() for line in said.lines]
     assert ["held", "paused", "-", "1", "0", "0", "0"] in lines
     assert ["mail", "2", "2", "minutes", "2", "1", "0", "1"] in lines
-    assert "Workers: 1 live; 1 were not seen for a minute." in said.out
+    assert "Workers: 1 live; 1 not seen for a minute." in said.out
     assert "Failed within 1 hour: 1 job." in said.out
     answer = jobs("stats", "--json", "--window=2h").json
     assert answer["window"] == 7200
