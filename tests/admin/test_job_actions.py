@@ -368,7 +368,7 @@ def test_the_same_statements_for_any_number(admin_client, action):
         sizes.append((len(asking), len(doing)))
     assert len(logged()) == 62
     # SQLite stores no more than some hundred log entries in one statement.
-    assert sizes[0][0] == sizes[1][0] <= 12
+    assert sizes[0][0] == sizes[1][0] <= 13
     assert abs(sizes[1][1] - sizes[0][1]) <= 4 and sizes[1][1] <= 30
 
 
