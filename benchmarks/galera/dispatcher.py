@@ -101,7 +101,7 @@ class Dispatcher:
         from benchmarks.tasks import hold
         from django_leasequeue import Concurrency
 
-        args = [self.locks, key, limit, self.dice.random() * LONGEST]
+        args = [self.locks, {key: limit}, [], self.dice.random() * LONGEST, False]
         concurrency = Concurrency(key, limit=limit)
         return hold.using(concurrency=concurrency, **options).spec(*args)
 
