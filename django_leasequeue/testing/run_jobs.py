@@ -316,7 +316,7 @@ class InlineSteps(StepQuestions):
     """
 
     def __init__(self, database: str) -> None:
-        super().__init__(database)
+        self.database = database
         self._asking: set[asyncio.Task[None]] = set()
 
     def _ask(self, call: Callable[[], Any]) -> Future[Any]:

@@ -14,6 +14,7 @@ from concurrent.futures import Future
 from typing import Any, NamedTuple
 
 from asgiref.sync import iscoroutinefunction
+from django.apps import apps
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connections
 from django.db.models import QuerySet
@@ -60,12 +61,7 @@ class StepQuestions:
     A subclass says in `_ask` which thread does it.
     """
 
-    def __init__(self, database: str) -> None:
-        # Tasks import this module, with JobContext, before the models can be imported.
-        from django_leasequeue.models import Job, Step
-
-        self._jobs = Job.objects.using(database)
-        self._all_steps = Step.objects.using(database).order_by()
+    database: str
 
     def names(self, job: ClaimedJob) -> Future[Any]:
         """Read the names of the steps that are recorded for the job's round."""
@@ -81,11 +77,17 @@ class StepQuestions:
     ) -> Future[Any]:
         """Record a step; see jobs.steps for the result."""
         return self._ask(
-            lambda: self._jobs.record_step(job, name, result, seconds, first=first)
+            lambda: self._rows("Job").record_step(
+                job, name, result, seconds, first=first
+            )
         )
 
     def _steps(self, job: ClaimedJob) -> QuerySet[Any]:
-        return self._all_steps.filter(job_id=job.id, round=job.round)
+        return self._rows("Step").filter(job_id=job.id, round=job.round).order_by()
+
+    def _rows(self, model: str) -> Any:
+        # By name: tasks import this module, with JobContext, before the models can be imported.
+        return apps.get_model("leasequeue", model).objects.using(self.database)
 
     def _ask(self, call: Callable[[], Any]) -> Future[Any]:
         raise NotImplementedError

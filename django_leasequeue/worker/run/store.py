@@ -103,7 +103,7 @@ class StepStore(StepQuestions):
     """
 
     def __init__(self, database: str) -> None:
-        super().__init__(database)
+        self.database = database
         self._bounded = TimeLimit(database)
         self._outage = DatabaseRetry("store the steps of jobs", database)
         self._asked: queue.SimpleQueue[Any] = queue.SimpleQueue()
