@@ -113,7 +113,7 @@ RUN_NOW = Action(
     "run_now",
     {
         "made_due": Told("Due now", "Made due."),
-        "unchanged": Told("they were due before"),
+        "unchanged": Told("they were already due"),
         "not_waiting": Told("they run or have ended"),
         **_OTHERS,
     },
@@ -123,7 +123,7 @@ CHANGE = Action(
     "change",
     {
         "changed": Told("Changed", "Changed."),
-        "unchanged": Told("they were so before"),
+        "unchanged": Told("they already had these values"),
         "conflicts": Told("another job has their dedup id there"),
         "not_waiting": Told("they run or have ended"),
         **_OTHERS,

@@ -59,7 +59,7 @@ _READ = (
 class ChangeResult(NamedTuple):
     """What became of the jobs, by id.
 
-    `changed`: they are as it was wanted. `unchanged`: they were so before. `conflicts`: they were
+    `changed`: they got the new values. `unchanged`: they already had them. `conflicts`: they were
     left as they are, since another job has their dedup id, in the new queue or for the new
     arguments: the id of that job, or None where the caller's transaction can't see it.
     `not_waiting`: they run, or have ended. `busy`: another transaction has locked the row, or is

@@ -173,7 +173,7 @@ def _retry_with_id(rows: QuerySet[Any], pk: int, followers: set[int]) -> Answer:
 class RunNowResult(NamedTuple):
     """What became of the jobs, by id.
 
-    `made_due`: they are due now. `unchanged`: they were due before. `not_waiting`: they run,
+    `made_due`: they are due now. `unchanged`: they were already due. `not_waiting`: they run,
     or have ended. `busy`: another transaction has locked the row; ask again. `gone`: their
     rows were removed.
     """

@@ -375,7 +375,7 @@ def test_run_now_tells_of_each_kind(jobs):
     assert said.code == 1
     assert said.lines == [
         "Due now: 1 job.",
-        f"Not changed, they were due before: {due.pk}.",
+        f"Not changed, they were already due: {due.pk}.",
         f"Not changed, they run or have ended: {running.pk}.",
         "Not changed, there are no such jobs, or none that the filters leave: 999999, "
         f"{10**30}.",
@@ -399,7 +399,7 @@ def test_change_tells_of_each_kind(jobs):
     assert (after["queue"], after["priority"], after["max_attempts"]) == ("mail", -3, 5)
     said = jobs("change", other.pk, running.pk, *words)
     assert said.lines == [
-        f"Not changed, they were so before: {other.pk}.",
+        f"Not changed, they already had these values: {other.pk}.",
         f"Not changed, they run or have ended: {running.pk}.",
     ]
     assert row(holder)["priority"] == 0
