@@ -8,6 +8,7 @@ from collections import defaultdict
 
 import pytest
 from django.core.management import call_command
+from django.db import connection
 
 from tests.processes import ROOT
 from tests.tasks import add
@@ -16,6 +17,8 @@ TEXT = (ROOT / "CONTRIBUTING.md").read_text()
 PACKAGE = f"{ROOT / 'django_leasequeue'}/"
 # Files of the package that one plain job enters, from its dispatch to its stored outcome.
 MOST = 60
+# On MySQL and MariaDB every claim goes through the admission of jobs with limits.
+MOST_ON_MYSQL = 63
 
 
 def run_one():
@@ -68,4 +71,5 @@ def test_a_job_takes_this_road(entered):
     files = re.findall(r"\(django_leasequeue/([^)]+\.py)\)", road)
     assert len(files) > 10
     assert [file for file in files if file not in entered] == []
-    assert len(entered) <= MOST, sorted(entered)
+    most = MOST_ON_MYSQL if connection.vendor == "mysql" else MOST
+    assert len(entered) <= most, sorted(entered)

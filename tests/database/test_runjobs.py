@@ -620,8 +620,8 @@ def test_102_threads_close_their_connections(drain_here, monkeypatch):
     still = [c for c in opened if c.connection is not None and c is not ours]
     assert opened
     assert still == []
-    # Two threads for jobs, settler, keeper, loop, and the command itself.
-    assert len({id(c) for c in opened}) <= 6
+    # Two threads for jobs, settler, keeper, run counter, loop, and the command itself.
+    assert len({id(c) for c in opened}) <= 7
     names = {t.name for t in threading.enumerate() if t.name.startswith("leasequeue")}
     assert names <= {
         "leasequeue-watchdog"
