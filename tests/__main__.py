@@ -3,7 +3,7 @@
     python3 -m tests                                  # what CI runs, in some ten minutes
     python3 -m tests --db sqlite                      # less of it
     python3 -m tests --db mysql -- tests/database/test_claim.py -k order
-    python3 -m tests --matrix                         # every version, in some 65 minutes
+    python3 -m tests --matrix                         # every version, in some 55 minutes
 
 Needs nothing but Python: makes its virtual environments under .venv/, starts private
 servers, and installs what is missing if it may. What follows `--` goes to pytest. Says at
