@@ -1,6 +1,6 @@
 """Run the tests on every database: `python3 -m tests`, README's second command.
 
-    python3 -m tests                                  # what CI runs, in some ten minutes
+    python3 -m tests                                  # what CI runs, in some twelve minutes
     python3 -m tests --db sqlite                      # less of it
     python3 -m tests --db mysql -- tests/database/test_claim.py -k order
     python3 -m tests --matrix                         # every version, in some 55 minutes
