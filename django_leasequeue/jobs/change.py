@@ -225,7 +225,7 @@ def _in_queue(limits: list[Limit], old: str, new: str) -> list[Limit]:
 
 
 def change(rows: QuerySet[Any], ids: list[int], wanted: Wanted) -> ChangeResult:
-    """Change those of the jobs of these ids that are pending, and return what became of each."""
+    """Change the pending jobs among these ids, and return what became of each."""
     wanted.check_tasks(rows, ids)
     done = ChangeResult(set(), set(), {}, set(), set(), set())
     for some in batches(ids):
@@ -248,7 +248,7 @@ def change(rows: QuerySet[Any], ids: list[int], wanted: Wanted) -> ChangeResult:
 
 
 class _Part(NamedTuple):
-    """Jobs that one transaction has found. `left`: to others, since they need a dedup id."""
+    """What one transaction did. `left`: jobs that need a dedup id, and are changed later."""
 
     changed: set[int]
     unchanged: set[int]

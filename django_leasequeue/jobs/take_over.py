@@ -1,7 +1,7 @@
 """Give a job a dedup id that another job may have, for a retry by hand or a change.
 
-It is asked for as by a dispatch: a holder keeps the id, and from a job that has it but holds it no
-longer it is taken.
+The rules are those of a dispatch: the other job keeps the id while its hold lasts, and loses it
+after that.
 """
 
 from collections.abc import Callable
@@ -34,11 +34,11 @@ def until_decided(
 ) -> Answer:
     """Call `change(rows, *arguments)` in a transaction until no rival is in its way.
 
-    It locks its job, calls take_over(), and changes the job unless that refuses. Returns what it
-    returned.
+    `change` locks its job, calls take_over(), and changes the job if it gets the id. Returns the
+    answer of `change`.
     """
     connection = transaction.get_connection(rows.db)
-    # A rival that has taken the id and does not commit is waited for as long.
+    # The same limit bounds the wait for a rival that has taken the id and does not commit.
     deadline = clock.now() + RERUN_FOR
     while True:
         try:
