@@ -6,13 +6,15 @@ over.
 
 import asyncio
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextvars import Context
 from dataclasses import dataclass, field
 from datetime import timedelta
 from itertools import chain, groupby
-from typing import Any
+from operator import attrgetter
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db import connections
@@ -28,6 +30,17 @@ from django_leasequeue.worker.run.connection_threads import (
     QueueThreads,
 )
 from django_leasequeue.worker.threads import essential_thread
+
+# Threads rest only while more jobs than this wait. Only quick ones are claimed so far ahead.
+_BACKLOG = 20
+# Seconds between two looks at the thread that works alone, and the most looks of one rest.
+_LOOK_EVERY, _MOST_LOOKS = 0.01, 25
+# Seconds between two rests. The pause grows with each rest that did not pay.
+_SHORTEST_PAUSE, _LONGEST_PAUSE = 0.01, 2.0
+# Seconds per job: of quick ones, and of those that take less than their own claim and settle.
+_QUICK, _INSTANT = 0.002, 0.0001
+# Cores in use: by jobs that hardly wait, and by jobs that compute outside the interpreter's lock.
+_BUSY, _PARALLEL = 0.75, 1.4
 
 
 class TooManyThreads(RuntimeError):
@@ -114,6 +127,9 @@ class ThreadPool(QueueThreads[Run]):
         self.places = number
         # How many more jobs would start at once; below 0 while some wait for a thread.
         self.free = number
+        # How many jobs have ended.
+        self.done = 0
+        self._rest = Rest(self)
         for place in range(number):
             try:
                 self.start_one()
@@ -133,7 +149,69 @@ class ThreadPool(QueueThreads[Run]):
     def _ended(self, item: Run) -> None:
         with self._lock:
             self.free += 1
+            self.done += 1
         self._freed()
+        if self.free < -_BACKLOG and threading.current_thread() is not self.threads[0]:
+            self._rest.take()
+
+
+class _Reading(NamedTuple):
+    """The clock, the processor time of this process, and the jobs done so far."""
+
+    at: float
+    used: float
+    done: int
+
+
+class Rest:
+    """Has the other threads of a pool rest while the first is quicker alone.
+
+    That is so for quick jobs that wait for nothing: several threads would only pass the
+    interpreter's lock around, and SQLite's. Whether jobs are such is found out by trying.
+    """
+
+    def __init__(self, pool: ThreadPool) -> None:
+        self._pool = pool
+        self._lock = threading.Lock()
+        self._pause, self._next_at = _SHORTEST_PAUSE, 0.0
+        self._last_end = self._read()
+
+    def take(self) -> None:
+        """Rest in this thread, if a rest is due, and for as long as it pays."""
+        if clock.now() < self._next_at:
+            return
+        # One thread watches, and the others wait here.
+        with self._lock:
+            if clock.now() < self._next_at:
+                return
+            longer = min(self._pause * 4, _LONGEST_PAUSE)
+            self._pause = _SHORTEST_PAUSE if self._watch() else longer
+            self._last_end = self._read()
+            self._next_at = self._last_end.at + self._pause
+
+    def _watch(self) -> bool:
+        """Sleep while jobs wait and the first thread keeps up; return whether that paid."""
+        first = last = self._read()
+        if _uses_more(_PARALLEL, self._last_end, first):
+            return False
+        for look in range(_MOST_LOOKS):
+            time.sleep(_LOOK_EVERY)
+            if self._pool.free >= 0:
+                break
+            now = self._read()
+            per_job = _QUICK if _uses_more(_BUSY, first, now) else _INSTANT
+            if now.at - last.at >= (now.done - last.done) * per_job:
+                # The first look also counts jobs that other threads had begun.
+                return look > 1
+            last = now
+        return True
+
+    def _read(self) -> _Reading:
+        return _Reading(clock.now(), time.process_time(), self._pool.done)
+
+
+def _uses_more(cores: float, start: _Reading, end: _Reading) -> bool:
+    return end.used - start.used > cores * (end.at - start.at)
 
 
 class CoroutinePool:
@@ -257,7 +335,7 @@ class HeldRuns:
         with self._lock:
             for token, of_token in groupby(runs, _token_of):
                 held = self._runs.setdefault(token, {})
-                held.update((run.job.id, run) for run in of_token)
+                held.update({run.job.id: run for run in of_token})
 
     def remove(self, runs: Iterable[Run]) -> None:
         """Remove runs whose outcomes are stored or refused."""
@@ -345,8 +423,7 @@ class HeldRuns:
         return chain.from_iterable(held.values() for held in self._runs.values())
 
 
-def _token_of(run: Run) -> UUID:
-    return run.job.token
+_token_of = attrgetter("job.token")
 
 
 def _log_loss(run: Run) -> None:
