@@ -369,6 +369,9 @@ class Quiet:
     def __init__(self, look):
         self.look, self.waits = look, []
 
+    def get_nowait(self):
+        raise Empty
+
     def get(self, timeout=None):
         self.waits.append((timeout is not None, self.look()))
         if timeout is not None:

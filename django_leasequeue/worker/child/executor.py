@@ -9,6 +9,8 @@ import asyncio
 from collections import defaultdict, deque
 from collections.abc import Callable
 from functools import partial
+from itertools import groupby
+from uuid import UUID
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
@@ -249,7 +251,7 @@ class Executor:
         if not self._running.begin(run):
             return False
         # Before the start, the clock is reason enough: see own_lease.may_last().
-        is_lost = run.context.lease_lost or not run.job.is_held
+        is_lost = run.context.told_why is not None or not run.job.is_held
         # Whether such a job has expired, the database's clock decides once it is given back.
         is_late = run.job.start_by is not None and clock.now() >= run.job.start_by
         if self._stop.asked or is_lost or is_late or self._reach.is_lost:
@@ -275,7 +277,9 @@ class Executor:
         self._forecast.ended(run.started_at)
 
     def _freed(self) -> None:
-        if not self._woken and self.free >= self._wake_from:
+        if self._woken or self._threads.free < self._wake_from:
+            return
+        if self._coroutines.free >= self._wake_from:
             self._woken = True
             self._wake()
 
@@ -342,14 +346,16 @@ class Executor:
 
     def _settled(self, done: list[tuple[Run, str]]) -> None:
         """Let go of runs whose outcomes are stored or refused; `done`: see Settler."""
-        self.counter.count([run for run, _ in done])
-        self._running.remove(self._callbacks.take([run for run, _ in done]))
-        ids_by_word = defaultdict(list)
-        for run, word in done:
-            ids_by_word[run.job.token, word].append(run.job.id)
+        runs = [run for run, _ in done]
+        self.counter.count(runs)
+        self._running.remove(self._callbacks.take(runs))
+        ids_by_word: defaultdict[tuple[UUID, str], list[int]] = defaultdict(list)
+        # Neighbours are mostly alike, and hashing a UUID is slow.
+        for key, alike in groupby(done, lambda one: (one[0].job.token, one[1])):
+            ids_by_word[key] += [run.job.id for run, _ in alike]
         for (token, word), ids in ids_by_word.items():
             self._leases.finished(token, ids, word)
-        self._lines.extend(run.line for run, _ in done if run.line is not None)
+        self._lines.extend([run.line for run in runs if run.line is not None])
         self.stored.extend(ids_by_word.values())
         if self.wakes_on_store:
             self._wake()

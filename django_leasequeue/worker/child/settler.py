@@ -29,8 +29,8 @@ from django_leasequeue.worker.threads import essential_thread
 # SQLite allows 32,766 parameters a statement, and a group holds its row locks for as long
 # as it takes to write.
 _LARGEST_GROUP = 500
-# Least seconds from one write to the next while claimed jobs wait. A write costs as much as a quick
-# job, however few outcomes it has.
+# Seconds between two writes while claimed jobs wait. A write costs as much as two quick jobs,
+# however few outcomes it has.
 _GATHER = 0.01
 # Seconds until an outcome is tried again whose row is locked, doubled up to the second one.
 _FIRST_BUSY_PAUSE, _LONGEST_BUSY_PAUSE = 0.02, 1.0
@@ -71,7 +71,7 @@ class Settler:
         settled: Callable[[list[tuple[Run, str]]], None],
         has_backlog: Callable[[], bool],
     ) -> None:
-        self._database, self._settled = database, settled
+        self._jobs, self._settled = Job.objects.using(database), settled
         self._has_backlog = has_backlog
         self._bounded = TimeLimit(database)
         self._outage = DatabaseRetry("store the outcomes of jobs", database)
@@ -98,10 +98,9 @@ class Settler:
                 closing = self._collect(closing) or closing
                 ready = self._take_ready()
                 if ready:
-                    next_write = clock.now() + _GATHER
                     self._write(ready)
                     if len(ready) < _LARGEST_GROUP and self._has_backlog():
-                        time.sleep(max(next_write - clock.now(), 0))
+                        time.sleep(_GATHER)
                 elif closing and not self._waiting:
                     return
         finally:
@@ -137,7 +136,7 @@ class Settler:
         pairs = [(entry.run.job, entry.outcome) for entry in entries]
         try:
             with self._bounded:
-                results = Job.objects.using(self._database).settle(pairs)
+                results = self._jobs.settle(pairs)
         except Exception as error:
             self._failed(entries, error)
             return
@@ -188,10 +187,9 @@ class Settler:
         """Store an outcome without its details; if that fails too, try it all again later."""
         plainer = without_details(entry.outcome)
         if plainer is not None:
-            jobs = Job.objects.using(self._database)
             try:
                 with self._bounded:
-                    [result] = jobs.settle([(entry.run.job, plainer)])
+                    [result] = self._jobs.settle([(entry.run.job, plainer)])
             except Exception as plain_error:
                 error = plain_error
             else:

@@ -44,10 +44,6 @@ _MAX_AGE = 60.0
 _ASK_EVERY = 10.0
 # For each thread its connections that are open or have been, once they were asked for.
 _thread = threading.local()
-_idle_since: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
-_sessions: weakref.WeakKeyDictionary[Any, sessions.SessionWatch] = (
-    weakref.WeakKeyDictionary()
-)
 # When distrust_idle() was called: connections idle since before are not used again.
 _distrusted_until = -1.0
 
@@ -103,6 +99,7 @@ def keep_connections() -> None:
     """
     # Before the first job, whose start may already be logged to a database.
     guard()
+    _of_this_thread()
     _thread.keeps = conf.keep_connections
 
 
@@ -111,6 +108,10 @@ def next_job(queue: SimpleQueue[_Item]) -> _Item:
 
     If nothing comes for a moment, those that CONN_MAX_AGE does not keep are closed.
     """
+    try:
+        return queue.get_nowait()
+    except Empty:
+        pass
     to_close = [
         connection
         for connection in _of_this_thread()
@@ -174,7 +175,7 @@ def _opened(connection: Any, **_: Any) -> None:
     if connection not in known:
         known.append(connection)
     _session(connection).changed = False
-    _idle_since[connection] = clock.now()
+    _session(connection).idle_since = clock.now()
     if (
         getattr(_thread, "keeps", False)
         and connection.settings_dict["CONN_MAX_AGE"] == 0
@@ -186,11 +187,12 @@ def _opened(connection: Any, **_: Any) -> None:
 
 def _session(connection: Any) -> sessions.SessionWatch:
     """Return what is known of the connection's session, which is watched from now on."""
-    if connection not in _sessions:
-        _sessions[connection] = sessions.SessionWatch()
+    session = getattr(connection, "leasequeue_session", None)
+    if session is None:
+        session = connection.leasequeue_session = sessions.SessionWatch()
         # As the first: a block that adds another takes away the last one at its end.
-        connection.execute_wrappers.insert(0, _sessions[connection])
-    return _sessions[connection]
+        connection.execute_wrappers.insert(0, session)
+    return session
 
 
 class _Before:
@@ -229,7 +231,7 @@ class _Before:
             return False
         connection.health_check_enabled = connection.settings_dict["CONN_HEALTH_CHECKS"]
         connection.close_if_unusable_or_obsolete()
-        _idle_since[connection] = clock.now()
+        _session(connection).idle_since = clock.now()
         return False
 
     def _is_open(self, connection: Any) -> bool:
@@ -283,7 +285,7 @@ def _refresh(connection: Any) -> None:
     if not connection.force_debug_cursor:
         # With DEBUG on, Django keeps every statement, and forgets them at each request.
         connection.queries_log.clear()
-    since = _idle_since.get(connection, 0)
+    since = _session(connection).idle_since
     if since <= _distrusted_until or _was_cut(connection.connection):
         connection.close()
     connection.close_if_unusable_or_obsolete()
@@ -298,7 +300,7 @@ def _is_usable(ask: Callable[[], bool], connection: Any) -> bool:
     is_sure = not (
         connection.errors_occurred
         or connection.settings_dict["CONN_HEALTH_CHECKS"]
-        or _is_doubtful(_idle_since.get(connection, 0))
+        or _is_doubtful(_session(connection).idle_since)
     )
     return is_sure or ask()
 

@@ -99,7 +99,7 @@ def unexpected(job: ClaimedJob, error: Exception) -> Outcome:
     return let_go(failure(job, None, error))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Call:
     """A task with its arguments in place: `function()` runs it."""
 
@@ -121,7 +121,7 @@ def prepare(job: ClaimedJob, context: JobContext) -> Call | Outcome:
             return workers_lost(job, limit)
     try:
         args = _parsed(job.args, "args", list)
-        kwargs = _parsed(job.kwargs, "kwargs", dict)
+        kwargs = {} if job.kwargs == "{}" else _parsed(job.kwargs, "kwargs", dict)
         task.bind(args, kwargs)
     except (TypeError, ValueError) as error:
         return failure(job, task, error)

@@ -85,13 +85,15 @@ _SHORT = 4096
 class SessionWatch:
     """Sees the statements of one connection, as its first execute wrapper.
 
-    `changed`: whether they may have changed the present session.
+    `changed`: whether they may have changed the present session. `idle_since`: when it was
+    opened or its last job ended, by `clock.now()`.
     """
 
-    __slots__ = ("changed",)
+    __slots__ = ("changed", "idle_since")
 
     def __init__(self) -> None:
         self.changed = False
+        self.idle_since = 0.0
 
     def __call__(
         self,
