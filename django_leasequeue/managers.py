@@ -442,6 +442,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         since: float | None = None,
         alone: bool = False,
         at_once: int | None = None,
+        likely: db.Lane | None = None,
     ) -> Claim:
         """See jobs.claim.claim."""
         return jobs.claim.claim(
@@ -454,6 +455,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
             since,
             alone,
             at_once,
+            likely,
         )
 
     @alters_data

@@ -55,10 +55,11 @@ _ALL_HEADS = """
             AND (suspect, queue, priority) > (lanes.suspect, lanes.queue, lanes.priority)
         ORDER BY suspect, queue, priority, run_at, id LIMIT 1) head
 """
-# For some queues alone: begin at the head of each, and never go on to another queue.
+# For some queues alone: begin at the head of each, and never go on to another queue. The subquery
+# hides their number from the planner, which would else plan the statement anew each time.
 _HEADS_OF_QUEUES = """
     SELECT head.* FROM (VALUES (0), (1)) kinds(suspect)
-    CROSS JOIN UNNEST(%(queues)s::text[]) wanted(queue) CROSS JOIN LATERAL (
+    CROSS JOIN UNNEST((SELECT %(queues)s::text[])) wanted(queue) CROSS JOIN LATERAL (
         SELECT suspect, queue, priority, run_at FROM leasequeue_job
         WHERE status = 'pending' AND blocked = 0
             AND suspect = kinds.suspect AND queue = wanted.queue
@@ -121,6 +122,18 @@ WHERE status = 'pending' AND id = ANY(ARRAY(
     ORDER BY run_at, id LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
 RETURNING {_COLUMNS}, claims, last_attempted_at
 """
+# Whether the lane is due, and nothing else needs a claim's attention. NULL if nothing is due.
+# The row without a queue is that of _LIMITS: its `priority` is the `blocked` of limited jobs.
+_IS_ONLY_LANE = """
+    SELECT BOOL_AND(queue IS NOT NULL AND queue = %(queue)s AND priority = %(priority)s
+        AND suspect = %(suspect)s AND any_keyed = 0)
+    FROM ({lanes}) seen(queue, priority, due_in, suspect, any_keyed)
+    WHERE due_in <= 0 OR (queue IS NULL AND priority <= 4)
+"""
+CLAIM_ONLY_LANE, CLAIM_ONLY_LANE_OF_QUEUES = (
+    CLAIM.replace("ORDER BY", f"AND ({_IS_ONLY_LANE.format(lanes=lanes)}) ORDER BY")
+    for lanes in (LANES, LANES_OF_QUEUES)
+)
 
 LOCK_DUE = f"""
 SELECT {_COLUMNS}, claims + 1, STATEMENT_TIMESTAMP() FROM leasequeue_job

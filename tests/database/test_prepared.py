@@ -53,6 +53,18 @@ def test_a_worker_has_its_look_kept():
         assert "WITH RECURSIVE lanes" in statement
 
 
+def test_a_look_at_named_queues_is_not_planned_each_time():
+    def look():
+        with TimeLimit("default"), connection.cursor() as cursor:
+            for _ in range(10):
+                db.lanes(Job.objects.all(), ["a"])
+            cursor.execute("SELECT SUM(generic_plans) FROM pg_prepared_statements")
+            return cursor.fetchone()[0]
+
+    with in_thread(look) as reused:
+        assert reused.result() > 0
+
+
 def test_a_plan_for_a_small_table_is_made_anew_once_it_takes_long(monkeypatch):
     """It would go on reading every row until the table is analyzed, by autovacuum or by hand."""
     monkeypatch.setattr(prepared, "_SLOW", 0)

@@ -31,8 +31,9 @@ _LOOK_EVERY = 0.5
 # Seconds to store the last outcomes, at a graceful stop and at one at once. What is not
 # stored by then is run again.
 _FLUSH, _FLUSH_AT_ONCE = 5.0, 1.0
-# Seconds in which threads that wait for a job start it, since one thread runs at a time.
-_OUT_OF_THE_WAY = 0.0001
+# Seconds in which threads that wait for a job start it, since one thread runs at a time. After
+# an idle time they take longer, which is granted if the claim has left no job behind.
+_OUT_OF_THE_WAY, _LONG_OUT_OF_THE_WAY = 0.0001, 0.0005
 # Seconds for the last step of the pruner and of the scheduler; what does not end in time is
 # rolled back.
 _BACKGROUND = 1.0
@@ -68,7 +69,9 @@ class Loop:
         self._look_at = 0.0
         self._solo = SoloPolicy(options.suspects)
         reach = DatabaseReach(options.database)
-        self._claimer = claimer or Claimer(options, worker, leases, wakeup, reach)
+        self._claimer = claimer or Claimer(
+            options, worker, leases, wakeup, reach, self._idle.take_notice
+        )
         self._executor = Executor(options, leases, running, stop, wakeup.wake, reach)
         self._background: list[Pruner | Scheduler] = []
         # A caller that asked for one job alone waits for no other work.
@@ -158,7 +161,8 @@ class Loop:
             self._count(len(claim.jobs))
             if self._executor.free >= 0:
                 # All of them start at once, if this thread is out of the way.
-                time.sleep(_OUT_OF_THE_WAY)
+                took_all = len(claim.jobs) < limit
+                time.sleep(_LONG_OUT_OF_THE_WAY if took_all else _OUT_OF_THE_WAY)
             return
         if claim.moved_lines and (claim.due_in or 0) < 0:
             return  # jobs behind those that wait now may start
