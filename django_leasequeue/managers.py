@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
+from itertools import repeat
 from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar, Unpack
 from uuid import UUID
 
@@ -28,7 +29,7 @@ from django_leasequeue.jobs.change import ChangeKeywords, ChangeResult
 from django_leasequeue.jobs.changes import log_changes
 from django_leasequeue.jobs.claim import Claim
 from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.dispatch import dispatched
+from django_leasequeue.jobs.dispatch import dispatched, is_plain
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.remove import RemoveResult
 from django_leasequeue.jobs.retry import RetryResult, RunNowResult
@@ -40,9 +41,9 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.after import prepare_followers
 from django_leasequeue.tasks.job_spec import (
     After,
-    Batch,
     JobSpec,
     TaskLike,
+    prepare_batch,
     prepare_job,
 )
 from django_leasequeue.tasks.keywords import DispatchKeywords
@@ -246,17 +247,17 @@ class JobQuerySet(VerbQuerySet["Job"]):
         `specs`: JobSpec objects, as created by `task.spec(...)`. Returns one Dispatch per spec,
         in order. Raises what dispatch() raises, naming the spec, before anything is written.
         """
-        listed, prepared, batch = [], [], Batch()
-        for number, spec in enumerate(specs):
-            listed.append(spec)
-            try:
-                prepared.append(batch.prepare(spec))
-            except Exception as error:
-                error.add_note(
-                    f"In spec {number} of dispatch_many; nothing was stored."
-                )
-                raise
+        listed, batch = prepare_batch(specs)
         rows = self._rows()
+        if len(batch) == 1 and listed[0].after is None and is_plain(batch[0]):
+            del listed  # less for the garbage collector to walk
+            with db.saying_what_to_migrate(rows):
+                new = jobs.dispatch.dispatch_series(rows, batch[0])
+            dispatched(new, rows.db)
+            # As Dispatch._make() does, without a call of Python code for each job.
+            pairs = zip(new, repeat(DispatchOutcome.ADDED))
+            return list(map(tuple.__new__, repeat(Dispatch), pairs))
+        prepared = [job for series in batch for job in series.jobs()]
         if any(spec.after is not None for spec in listed):
             prepare_followers(listed, prepared, rows.db)
         with db.saying_what_to_migrate(rows):

@@ -38,10 +38,12 @@ from django_leasequeue.db.errors import (
 from django_leasequeue.db.inserts import (
     bulk_insert_returns_ids,
     first_inserted_id,
+    insert_columns,
     insert_from,
     insert_row,
     insert_rows,
     inserted,
+    inserted_alike,
     reserve_ids,
     update_in_order,
 )

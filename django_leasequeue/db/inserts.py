@@ -27,6 +27,9 @@ from django_leasequeue.db.prepared import (
 # Parameters of one statement: PostgreSQL's protocol counts them in 16 bits. For MySQL the
 # driver puts them into the text. SQLite is asked.
 _PARAMETERS = {"postgresql": 65_535, "mysql": sys.maxsize}
+# For MySQL's JSON_TABLE: the rows from which it pays, and the longest text. Longer ones could
+# exceed a packet, since they are escaped twice, or the server's sort buffer.
+_MANY_ROWS, _SHORT_TEXT = 100, 1000
 # Values that these fields store as they are.
 _AS_IT_IS = {str: models.CharField, int: models.IntegerField}
 # Texts that may stand in a statement between quotes.
@@ -91,14 +94,29 @@ def insert_rows(
     if not new:
         return []
     connection = transaction.get_connection(rows.db)
-    common = shape(connection, rows.model, tuple(sorted(set[str]().union(*new))))
-    columns = []
-    for field in common.fields:
-        default, is_text = field.get_default(), field.name in texts
-        if is_text:
+    columns = {}
+    for name in set[str]().union(*new):
+        field = rows.model._meta.get_field(name)
+        default = field.get_default()
+        if name in texts:
             default = field.get_db_prep_save(default, connection)
-        values = [row.get(field.name, default) for row in new]
-        columns.append(_Column(field, values, is_text))
+        columns[name] = [row.get(name, default) for row in new]
+    return insert_columns(rows, columns, texts)
+
+
+def insert_columns(
+    rows: models.QuerySet[Any], new: Mapping[str, list[Any]], texts: Collection[str]
+) -> list[int] | None:
+    """Do as insert_rows(), given for each field its value in every row."""
+    connection = transaction.get_connection(rows.db)
+    common = shape(connection, rows.model, tuple(sorted(new)))
+    [total] = set(map(len, new.values()))
+    columns = [
+        _Column(field, new[field.name], field.name in texts)
+        if field.name in new
+        else _Column(field, [field.get_default()] * total, False)
+        for field in common.fields
+    ]
     ids: list[int] = []
     with connection.cursor() as cursor:
         for sql, params, count in _statements(connection, common, columns):
@@ -108,7 +126,7 @@ def insert_rows(
             else:
                 cursor.execute(sql, params)
                 ids += [cursor.lastrowid] if count == 1 else []
-    return ids if len(ids) == len(new) else None
+    return ids if len(ids) == total else None
 
 
 def _can_return_ids(connection: Any, count: int) -> bool:
@@ -151,13 +169,16 @@ class _Column:
             return self.values
         return [stored(connection, self.field, value) for value in self.values]
 
-    def cells(self, connection: Any) -> list[_Sql]:
-        """Return the value of each row."""
+    def cells(self, connection: Any) -> tuple[list[str], list[list[Any]]]:
+        """Return the SQL of each row's value, and the parameters of each."""
+        count = len(self.values)
         if self.same:
-            return [self.shared(connection)] * len(self.values)
+            sql, params = self.shared(connection)
+            return [sql] * count, [params] * count
         if self.computed:
-            return [parameter(connection, self.field, value) for value in self.values]
-        return [("%s", [value]) for value in self.stored(connection)]
+            each = [parameter(connection, self.field, value) for value in self.values]
+            return [sql for sql, _ in each], [params for _, params in each]
+        return ["%s"] * count, [[value] for value in self.stored(connection)]
 
 
 def _statements(
@@ -167,10 +188,12 @@ def _statements(
 
     What all rows share is a word of the statement. What differs goes to PostgreSQL as arrays and
     to SQLite as one JSON text, which they take apart faster than they parse rows of values. To
-    MySQL and MariaDB, whose INSERT ... SELECT leaves gaps between ids, it goes as rows of values.
+    MySQL and MariaDB it goes as rows of values, unless _suits_json_table().
     """
     differing = [column for column in columns if not column.same] or columns[:1]
     table_of = _TABLES.get(connection.vendor)
+    if table_of is None and _suits_json_table(connection, differing):
+        table_of = _json_table
     if table_of is None or any(column.computed for column in differing):
         yield from _of_values(connection, common, columns)
         return
@@ -213,6 +236,35 @@ def _json(connection: Any, columns: list[_Column]) -> tuple[str, list[str], list
     return "JSON_EACH(%s)", names, [json.dumps(list(in_rows))]
 
 
+def _suits_json_table(connection: Any, columns: list[_Column]) -> bool:
+    """Whether these are many short JSON texts, and MySQL takes them without holding up others.
+
+    It parses rows of values slowly. But its INSERT ... SELECT leaves gaps between ids, and blocks
+    all other inserts unless innodb_autoinc_lock_mode is 2: MySQL's default, not MariaDB's.
+    """
+    if connection.mysql_is_mariadb or len(columns[0].values) < _MANY_ROWS:
+        return False
+    for column in columns:
+        if not column.is_text or max(map(len, column.values)) > _SHORT_TEXT:
+            return False
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT @@innodb_autoinc_lock_mode")
+        return cursor.fetchone()[0] == 2
+
+
+def _json_table(
+    connection: Any, columns: list[_Column]
+) -> tuple[str, list[str], list[Any]]:
+    in_rows = zip(*(column.values for column in columns), strict=True)
+    names = [f"c{number}" for number in range(len(columns))]
+    declared = ", ".join(
+        f"{name} VARCHAR({_SHORT_TEXT}) CHARACTER SET ascii PATH '$[{number}]'"
+        for number, name in enumerate(names)
+    )
+    table = f"JSON_TABLE(%s, '$[*]' COLUMNS(place FOR ORDINALITY, {declared})) AS given"
+    return f"{table} ORDER BY place", names, [json.dumps(list(in_rows))]
+
+
 # By vendor: the function that makes a table of the columns that differ. It returns the table's
 # SQL, the names of its columns, and its parameters. Rows come from it, and get their ids, in the
 # order of the values.
@@ -223,16 +275,16 @@ def _of_values(
     connection: Any, common: Shape, columns: list[_Column]
 ) -> Iterator[tuple[str, list[Any], int]]:
     cells = [column.cells(connection) for column in columns]
-    in_rows = list(zip(*cells, strict=True))
-    widest = max(sum(len(own) for _, own in row) for row in in_rows)
+    in_rows = zip(*(sql for sql, _ in cells), strict=True)
+    words = [f"({', '.join(row)}{common.defaults})" for row in in_rows]
+    given = [params for _, params in cells if any(params)]
+    widest = sum(max(map(len, column)) for column in given)
     most = max(1, _most_parameters(connection) // max(1, widest))
-    for start in range(0, len(in_rows), most):
-        some = in_rows[start : start + most]
-        words = [
-            f"({', '.join([sql for sql, _ in row])}{common.defaults})" for row in some
-        ]
-        params = [one for row in some for _, own in row for one in own]
-        yield f"{common.start} VALUES {', '.join(words)}", params, len(some)
+    for start in range(0, len(words), most):
+        some = words[start : start + most]
+        by_row = zip(*(column[start : start + most] for column in given), strict=True)
+        params = [one for row in by_row for own in row for one in own]
+        yield f"{common.start} VALUES {', '.join(some)}", params, len(some)
 
 
 def _most_parameters(connection: Any) -> int:
@@ -398,7 +450,32 @@ def inserted(rows: QuerySet[Any], values: dict[str, Any]) -> Any:
     Fields that are not among them are at their defaults. A time that is an expression is deferred:
     the database computed it, and it is read when it is first asked for.
     """
+    return loaded(rows, _attributes(rows.model, values))
+
+
+def inserted_alike(
+    rows: QuerySet[Any], shared: dict[str, Any], own: dict[str, list[Any]]
+) -> list[Any]:
+    """Do as inserted() for many rows.
+
+    `shared`: values that all rows have. `own`: by attribute, the value of each row.
+    """
     model: Any = rows.model
+    [count] = set(map(len, own.values()))
+    # A dict from which nothing was deleted is copied at once, not entry by entry.
+    known = dict(_attributes(model, shared).items())
+    each = [known.copy() for _ in range(count)]
+    for name, column in own.items():
+        for values, value in zip(each, column, strict=True):
+            values[name] = value
+    _, fresh, _ = _defaults(model)
+    for name in fresh.keys() - shared.keys() - own.keys():
+        for values in each:
+            values[name] = fresh[name]()
+    return _all_loaded(rows, each)
+
+
+def _attributes(model: type[Model], values: dict[str, Any]) -> dict[str, Any]:
     defaults, fresh, times = _defaults(model)
     known = defaults | values
     for name, default in fresh.items():
@@ -407,7 +484,7 @@ def inserted(rows: QuerySet[Any], values: dict[str, Any]) -> Any:
     for name in times:
         if name in values and isinstance(values[name], models.Expression):
             del known[name]
-    return loaded(rows, known)
+    return known
 
 
 @lru_cache
@@ -431,16 +508,26 @@ def loaded(rows: QuerySet[Any], values: dict[str, Any]) -> Any:
 
     `values`: by attribute; becomes the instance's own dict. What is not among them is deferred.
     """
+    return _all_loaded(rows, [values])[0]
+
+
+def _all_loaded(rows: QuerySet[Any], each: list[dict[str, Any]]) -> list[Any]:
     model: Any = rows.model
+    alias = rows.db
     if _has_init_receivers(model):
         names = [field.attname for field in model._meta.concrete_fields]
-        known = [values.get(name, DEFERRED) for name in names]
-        return model.from_db(rows.db, names, known)
-    state = values["_state"] = ModelState()
-    state.adding, state.db = False, rows.db
-    made = model.__new__(model)
-    made.__dict__ = values
-    return made
+        return [
+            model.from_db(alias, names, [values.get(name, DEFERRED) for name in names])
+            for values in each
+        ]
+    instances = []
+    for values in each:
+        state = values["_state"] = ModelState()
+        state.adding, state.db = False, alias
+        made = model.__new__(model)
+        made.__dict__ = values
+        instances.append(made)
+    return instances
 
 
 def _has_init_receivers(model: type[Model]) -> bool:

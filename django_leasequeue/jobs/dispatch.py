@@ -29,12 +29,13 @@ from django_leasequeue.jobs.insert import (
     cancel_older,
     insert,
     insert_many,
+    insert_series,
     store_expiries,
     store_group_waits,
 )
 from django_leasequeue.signals import job_dispatched
 from django_leasequeue.states import AWAITS_JOBS
-from django_leasequeue.tasks.job_spec import Place, PreparedJob
+from django_leasequeue.tasks.job_spec import Place, PreparedJob, Series
 
 # Seconds that a dispatch may take to be decided. A lost race is decided within milliseconds;
 # this bounds a storm of rivals and one that does not commit, below the 30 s that web servers
@@ -68,12 +69,8 @@ def dispatch(rows: QuerySet[Any], wanted: PreparedJob) -> tuple[Any, DispatchOut
 
 
 def _store(rows: QuerySet[Any], wanted: PreparedJob) -> tuple[Any, DispatchOutcome]:
-    if wanted.after_group is not None or wanted.follows or wanted.supersedes:
-        # The row of its wait is written, and older jobs are cancelled, in the same transaction.
-        return _store_many(rows, [wanted])[0]
-    if wanted.expires is not None:
-        # So is the check of its expiry.
-        return _store_many(rows, [wanted])[0]
+    if not wanted.is_one_row:
+        return _store_many(rows, [wanted])[0]  # in one transaction
     if wanted.sqlite_problem and not db.has_row_locks(rows):
         raise ValueError(wanted.sqlite_problem)
     if wanted.dedup is None:
@@ -161,6 +158,20 @@ def dispatch_many(
     if _is_observed():
         return _observed(rows, wanted, partial(_store_many, rows, wanted))
     return _store_many(rows, wanted)
+
+
+def is_plain(series: Series) -> bool:
+    """Whether dispatch_series() can store these jobs: several that need only their rows."""
+    first = series.first
+    needs_more = first.dedup or first.sqlite_problem
+    return (
+        bool(series.others) and first.is_one_row and not (needs_more or _is_observed())
+    )
+
+
+def dispatch_series(rows: QuerySet[Any], series: Series) -> list[Any]:
+    """Store a plain series as dispatch_many() would, but column by column; return its jobs."""
+    return db.retry_transient(rows.db, TIME_LIMIT, insert_series, rows, series)
 
 
 def _store_many(

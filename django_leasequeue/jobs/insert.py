@@ -7,6 +7,7 @@ that they supersede.
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import lru_cache
+from operator import add, itemgetter
 from typing import Any
 from uuid import uuid4
 
@@ -30,7 +31,7 @@ from django_leasequeue.states import (
     LIMITED_AWAITS_GROUP,
     Status,
 )
-from django_leasequeue.tasks.job_spec import PreparedJob
+from django_leasequeue.tasks.job_spec import PreparedJob, Series
 
 # Rows and bytes of arguments for one INSERT. 4 MiB is a quarter of the smallest default
 # max_allowed_packet in use (MariaDB's 16 MiB), and escaping at most doubles a text.
@@ -94,11 +95,36 @@ def insert_many(
     return [_job(rows, *pair) for pair in zip(wanted, new, strict=True)]
 
 
+def insert_series(rows: QuerySet[Any], series: Series) -> list[Any]:
+    """Insert the jobs of a series, all or none, and return them with their ids."""
+    first = series.first
+    values, texts = first.values, first.texts
+    each = [(values["args"], values["kwargs"], texts["args"], texts["kwargs"])]
+    each += series.others
+    # Not by zip(), whose iterator for each job would set off the garbage collector.
+    args, kwargs, args_texts, kwargs_texts = (
+        list(map(itemgetter(place), each)) for place in range(4)
+    )
+    mark = _mark(rows)
+    shared = _columns(first) | mark
+    sizes = list(map(add, map(len, args_texts), map(len, kwargs_texts)))
+    ids: list[int] = []
+    with _explained(rows), db.write_transaction(rows):
+        for start, end in _chunks(sizes):
+            new = {name: [value] * (end - start) for name, value in shared.items()}
+            new |= {"args": args_texts[start:end], "kwargs": kwargs_texts[start:end]}
+            told = db.insert_columns(rows, new, TEXTS)
+            ids += told or _marked_ids(rows, mark, end - start)
+        return db.inserted_alike(
+            rows, shared, {"id": ids, "args": args, "kwargs": kwargs}
+        )
+
+
 def _insert_in_chunks(
     rows: QuerySet[Any], wanted: list[PreparedJob], suppressed: list[int]
 ) -> list[Any]:
     jobs = []
-    for start, end in _chunks(wanted):
+    for start, end in _chunks([one.size for one in wanted]):
         some = wanted[start:end]
         new = list(map(_columns, some, suppressed[start:end]))
         _insert_chunk(rows, new)
@@ -109,7 +135,7 @@ def _insert_in_chunks(
 def _insert_in_order(
     rows: QuerySet[Any], wanted: list[PreparedJob], new: list[dict[str, Any]]
 ) -> None:
-    for start, end in _chunks(wanted):
+    for start, end in _chunks([one.size for one in wanted]):
         _insert_chunk(rows, new[start:end])
 
 
@@ -136,35 +162,40 @@ def _insert_then_give_ids(
         columns |= {"dedup_id": columns.pop("released_dedup_id")}
 
 
-def _chunks(wanted: list[PreparedJob]) -> Iterator[tuple[int, int]]:
-    """Yield (start, end) of the parts of a batch that fit one INSERT each."""
-    start = size = 0
-    for end, one in enumerate(wanted):
-        if end > start and (end - start == ROWS or size + one.size > BYTES):
+def _chunks(sizes: list[int]) -> Iterator[tuple[int, int]]:
+    """Yield (start, end) of the parts of a batch that fit one INSERT each, by its jobs' sizes."""
+    start = total = 0
+    for end, size in enumerate(sizes):
+        if end > start and (end - start == ROWS or total + size > BYTES):
             yield start, end
-            start, size = end, 0
-        size += one.size
-    yield start, len(wanted)
+            start, total = end, 0
+        total += size
+    yield start, len(sizes)
 
 
 def _insert_chunk(rows: QuerySet[Any], new: list[dict[str, Any]]) -> None:
-    mark = None
-    if not db.bulk_insert_returns_ids(rows):
-        # The ids may be any distance apart (auto_increment_increment), so the rows carry a
-        # mark by which they are read back. InnoDB numbers the rows of one INSERT ... VALUES
-        # in their order, from the id that LAST_INSERT_ID() returns.
-        mark = uuid4()
+    if mark := _mark(rows):
         for columns in new:
-            columns["last_token"] = mark
+            columns |= mark
     ids = db.insert_rows(rows, new, TEXTS)
     if ids is None:
-        ids = list(
-            rows.filter(pk__gte=db.first_inserted_id(rows), last_token=mark)
-            .order_by("pk")
-            .values_list("pk", flat=True)[: len(new)]
-        )
+        ids = _marked_ids(rows, mark, len(new))
     for columns, pk in zip(new, ids, strict=True):
         columns["id"] = pk
+
+
+def _mark(rows: QuerySet[Any]) -> dict[str, Any]:
+    """Return a column by which new rows are found, where an INSERT does not return their ids.
+
+    The ids can't be computed: they may be any distance apart (auto_increment_increment).
+    """
+    return {} if db.bulk_insert_returns_ids(rows) else {"last_token": uuid4()}
+
+
+def _marked_ids(rows: QuerySet[Any], mark: dict[str, Any], count: int) -> list[int]:
+    """Return the ids of the last INSERT. InnoDB numbers its rows in their order."""
+    marked = rows.filter(pk__gte=db.first_inserted_id(rows), **mark)
+    return list(marked.order_by("pk").values_list("pk", flat=True)[:count])
 
 
 def _columns(wanted: PreparedJob, suppressed: int = 0) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from django.apps import apps
 
 from django_leasequeue.imports import here
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.job_spec import OPTIONS, JobSpec
+from django_leasequeue.tasks.job_spec import NO_OPTIONS, OPTIONS, JobSpec
 from django_leasequeue.tasks.keywords import TaskKeywords, UsingKeywords
 from django_leasequeue.tasks.options import TaskOptions
 
@@ -135,7 +135,8 @@ class Task(Generic[P, R]):
 
     def spec(self, *args: P.args, **kwargs: P.kwargs) -> JobSpec:
         """Return a JobSpec with these arguments, for `dispatch_many`."""
-        return JobSpec(self, args, kwargs)
+        # Quicker than the constructor, which fills in each default.
+        return tuple.__new__(JobSpec, (self, args, kwargs) + NO_OPTIONS)  # noqa: RUF005
 
 
 def _jobs(database: str | None = None) -> "JobQuerySet":

@@ -4,7 +4,7 @@ Here too: the origin, which says what code dispatches a job.
 """
 
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -63,6 +63,8 @@ TaskLike: TypeAlias = "HasOptions | DjangoTask[..., Any] | str"
 Followed: TypeAlias = "int | Job | Dispatch | TaskResult[..., Any] | JobSpec | Group"
 #: What a job can follow.
 After: TypeAlias = "Followed | Sequence[Followed] | QuerySet[Job] | None"
+# Checked arguments: args and kwargs as a worker will see them, then the JSON of each.
+Arguments: TypeAlias = tuple[list[Any], dict[str, Any], str, str]
 LONGEST_GROUP = 255
 AT_ONCE = timedelta(0)
 _NO_LIMITS = limit_columns([])
@@ -106,6 +108,8 @@ class JobSpec(NamedTuple):
 
 # What a dispatch takes beside the task and its arguments.
 OPTIONS = frozenset(JobSpec._fields) - {"task", "args", "kwargs"}
+# What follows the task and its arguments in a spec without options.
+NO_OPTIONS = JobSpec("")[3:]
 # Options of a dispatch that callers put among the task's own arguments by mistake.
 _MISPLACED = OPTIONS | {"database"}
 
@@ -163,6 +167,12 @@ class PreparedJob:
         return db.DatabaseNow(when) if isinstance(when, timedelta) else when
 
     @property
+    def is_one_row(self) -> bool:
+        """Whether nothing is written with its row: no wait, expiry check or cancel of others."""
+        waits = self.after_group is not None or self.follows is not None
+        return not waits and self.expires is None and not self.supersedes
+
+    @property
     def rules(self) -> Dedup:
         """The dedup id and its rules, for callers that know that there is one."""
         assert self.dedup is not None
@@ -186,7 +196,7 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
     task = registry.resolve(spec.task)
     registry.check_discoverable(task)
     max_bytes = conf.max_argument_bytes
-    args, kwargs, texts = _arguments(spec, task, max_bytes)
+    args, kwargs, args_text, kwargs_text = _arguments(spec, task, max_bytes)
     meta = _as_dict("meta", spec.meta)
     meta_text = _json("meta", meta, max_bytes, _STORED_IN_JSON)
     queue, priority, group = task.queue, task.priority, spec.group
@@ -203,13 +213,14 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         dedup = as_dedup(spec.dedup)
     elif task.dedup is not None:
         dedup = task.dedup_for(args, kwargs)
+        # The task's function may have changed them in place.
+        args, kwargs = serialization.load(args_text), serialization.load(kwargs_text)
     limits, supersedes = _limits(spec, task, queue, args, kwargs)
     values = {
         "task": task.name,
         "queue": queue,
-        # As a worker will see them.
-        "args": args and serialization.load(texts["args"]),
-        "kwargs": kwargs and serialization.load(texts["kwargs"]),
+        "args": args,
+        "kwargs": kwargs,
         "meta": meta and serialization.load(meta_text),
         "priority": priority,
         "max_attempts": _max_attempts(spec, task, queue),
@@ -217,14 +228,14 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         **limits,
     }
     delay, run_at = when_due(spec.delay, spec.run_at)
-    size = len(texts["args"]) + len(texts["kwargs"]) + len(meta_text)
+    size = len(args_text) + len(kwargs_text) + len(meta_text)
     timeout = None
     if spec.timeout is not INHERIT:
         timeout = check_time_limit("timeout", spec.timeout) or 0.0
     expires = task.expires if spec.expires is INHERIT else spec.expires
     return PreparedJob(
         values,
-        texts,
+        {"args": args_text, "kwargs": kwargs_text},
         delay,
         run_at,
         dedup,
@@ -238,71 +249,117 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
     )
 
 
-class Batch:
-    """Prepares the specs of a batch one after the other, as prepare_job() does.
+class Series(NamedTuple):
+    """Jobs that follow each other in a batch, and differ only in their arguments."""
 
-    Most specs differ from the one before only in their arguments. Their options are checked once.
-    """
+    first: PreparedJob
+    # Of the jobs after the first.
+    others: list[Arguments]
 
-    def __init__(self) -> None:
-        # The last spec whose options do not depend on its arguments, its task, and its job.
-        self._pattern: tuple[JobSpec, TaskOptions, PreparedJob] | None = None
-        self._max_bytes = conf.max_argument_bytes
+    def jobs(self) -> list[PreparedJob]:
+        """Return each job as prepare_job() would."""
+        return [self.first, *map(self.job_with, self.others)]
 
-    def prepare(self, spec: JobSpec) -> PreparedJob:
-        """Check a spec and return what to store."""
-        if self._pattern is not None and type(spec) is JobSpec:
-            first, task, job = self._pattern
-            # By identity: True equals 1, and is no priority.
-            if spec.task is first.task and all(map(is_, spec[3:], first[3:])):
-                return self._with_arguments(job, spec, task)
-        job = prepare_job(spec)
-        task = registry.resolve(spec.task)
-        from_arguments = task.dedup, task.concurrency, task.rate
-        mutable = spec.meta, spec.concurrency, spec.rate
-        if from_arguments == mutable == (None, None, None):
-            self._pattern = spec, task, job
-        return job
-
-    def _with_arguments(
-        self, pattern: PreparedJob, spec: JobSpec, task: TaskOptions
-    ) -> PreparedJob:
-        job = PreparedJob(*_all_fields(pattern))  # a fifth of the time of replace()
-        args, kwargs, texts = _arguments(spec, task, self._max_bytes)
-        job.values = values = pattern.values.copy()
-        values["args"] = args and serialization.load(texts["args"])
-        values["kwargs"] = kwargs and serialization.load(texts["kwargs"])
-        values["meta"] = {}
-        job.texts, job.dispatched_by = texts, current_origin()
-        job.size = len(texts["args"]) + len(texts["kwargs"]) + len("{}")
+    def job_with(self, arguments: Arguments) -> PreparedJob:
+        """Return a job like the first, with other arguments."""
+        args, kwargs, args_text, kwargs_text = arguments
+        job = PreparedJob(*_all_fields(self.first))  # a fifth of the time of replace()
+        job.values = job.values | {"args": args, "kwargs": kwargs, "meta": {}}
+        job.texts = {"args": args_text, "kwargs": kwargs_text}
+        job.size = len(args_text) + len(kwargs_text) + len("{}")
         return job
 
 
 _all_fields = attrgetter(*PreparedJob.__dataclass_fields__)
 
 
-def _arguments(
-    spec: JobSpec, task: TaskOptions, max_bytes: int
-) -> tuple[list[Any], dict[str, Any], dict[str, str]]:
-    """Check the arguments of a spec; return args, kwargs, and the JSON of both by name."""
-    args, kwargs = _as_list(spec.args), _as_dict("kwargs", spec.kwargs)
-    _bind(task, args, kwargs)
-    text = serialization.dump(
-        args, what="args", max_bytes=max_bytes, names=task.positional
-    )
-    return args, kwargs, {"args": text, "kwargs": _json("kwargs", kwargs, max_bytes)}
+def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[Series]]:
+    """Check specs as prepare_job() does; return them as a list, and their jobs in series.
+
+    The options of a series are checked once. Each spec is checked before the next is asked for,
+    since a generator may change and reuse its lists and dicts.
+    """
+    listed: list[JobSpec] = []
+    batch: list[Series] = []
+    max_bytes = conf.max_argument_bytes
+    # The last spec's task, if the next spec may share its options; and these, if it has any.
+    task: TaskOptions | None = None
+    options: tuple[Any, ...] | None = None
+    for spec in specs:
+        try:
+            if (
+                task is not None
+                and type(spec) is JobSpec
+                and spec.task is listed[-1].task
+                # By identity: True equals 1, and is no priority.
+                and (
+                    all(map(is_, spec[3:], options))
+                    if options
+                    else spec[3:] == NO_OPTIONS
+                )
+            ):
+                series, arguments = batch[-1], _arguments(spec, task, max_bytes)
+                if (origin := current_origin()) == series.first.dispatched_by:
+                    series.others.append(arguments)
+                else:
+                    batch.append(Series(series.job_with(arguments), []))
+                    batch[-1].first.dispatched_by = origin
+            else:
+                batch.append(Series(prepare_job(spec), []))
+                task = _shared_task(spec)
+                options = None if spec[3:] == NO_OPTIONS else spec[3:]
+        except Exception as error:
+            error.add_note(
+                f"In spec {len(listed)} of dispatch_many; nothing was stored."
+            )
+            raise
+        listed.append(spec)
+    return listed, batch
 
 
-def _bind(task: TaskOptions, args: list[Any], kwargs: dict[str, Any]) -> None:
-    """Raise TypeError unless the arguments fit; name options of the dispatch among them."""
+def _shared_task(spec: JobSpec) -> TaskOptions | None:
+    """Return the spec's task; None if the same options may mean something else in the next spec."""
+    task = registry.resolve(spec.task)
+    from_arguments = task.dedup, task.concurrency, task.rate
+    mutable = spec.meta, spec.concurrency, spec.rate
+    return task if from_arguments == mutable == (None, None, None) else None
+
+
+def _arguments(spec: JobSpec, task: TaskOptions, max_bytes: int) -> Arguments:
+    """Check the arguments of a spec, and return copies of them with their JSON."""
+    if type(spec.args) is tuple and type(spec.kwargs) is dict:  # as a call gives them
+        args, kwargs = [*spec.args], {**spec.kwargs}
+    else:
+        args, kwargs = _as_list(spec.args), _as_dict("kwargs", spec.kwargs)
     try:
         task.bind(args, kwargs)
     except TypeError as error:
-        parameters = task.signature.parameters
-        takes_any = any(one.kind is one.VAR_KEYWORD for one in parameters.values())
-        misplaced = kwargs.keys() & _MISPLACED - parameters.keys()
-        if takes_any or not misplaced:
-            raise
+        _refuse_misplaced(task, kwargs, error)
+        raise
+    args_text = serialization.flat_json(args)
+    # Only nested values have to be read back: of flat ones, the list or dict is a copy already.
+    if args_text is None or len(args_text) > max_bytes:
+        args_text = serialization.dump(
+            args, what="args", max_bytes=max_bytes, names=task.positional
+        )
+        args = serialization.load(args_text)
+    if not kwargs:
+        return args, kwargs, args_text, "{}"
+    kwargs_text = serialization.flat_json(kwargs)
+    if kwargs_text is None or len(kwargs_text) > max_bytes:
+        kwargs_text = _json("kwargs", kwargs, max_bytes)
+        kwargs = serialization.load(kwargs_text)
+    return args, kwargs, args_text, kwargs_text
+
+
+def _refuse_misplaced(
+    task: TaskOptions, kwargs: dict[str, Any], error: TypeError
+) -> None:
+    """Raise a TypeError with a hint if options of the dispatch are among the arguments."""
+    parameters = task.signature.parameters
+    takes_any = any(one.kind is one.VAR_KEYWORD for one in parameters.values())
+    misplaced = kwargs.keys() & _MISPLACED - parameters.keys()
+    if misplaced and not takes_any:
         names = " and ".join(map(repr, sorted(misplaced)))
         raise TypeError(
             f"{error} To set {names} for the dispatch, call using()."

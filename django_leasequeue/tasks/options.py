@@ -259,6 +259,9 @@ class TaskOptions:
         """Raise TypeError, naming the task, unless the arguments fit the function."""
         if not kwargs and len(args) in self._enough:
             return
+        call = (len(args), *kwargs)
+        if call in self._fitting:
+            return
         try:
             self.signature.bind(*args, **kwargs)
         except TypeError as error:
@@ -266,6 +269,14 @@ class TaskOptions:
             raise TypeError(
                 f"Arguments don't fit {self.name}{parameters}: {error}."
             ) from None
+        # Bounded, since a function with **kwargs takes any names.
+        if len(self._fitting) < 100:
+            self._fitting.add(call)
+
+    @cached_property
+    def _fitting(self) -> set[tuple[object, ...]]:
+        """Calls that are known to fit: the number of their args, then the names of their kwargs."""
+        return set()
 
     def timeout_in(self, queue: str, of_job: float | None = None) -> float | None:
         """Return the seconds that a run in this queue may take; None for no limit.

@@ -250,17 +250,13 @@ def flat_json(value: Any) -> str | None:
     """
     kind = type(value)
     try:
-        if kind is list or kind is dict:
-            if len(value) > MOST:
-                return None
-            return _list(value) if kind is list else _dict(value)
+        if kind is list and len(value) <= MOST:
+            return f"[{','.join([_TEXT[type(one)](one) for one in value])}]"
+        if kind is dict and len(value) <= MOST:
+            return _dict(value)
         return _TEXT[kind](value)
     except (KeyError, _NotPlainError):
         return None
-
-
-def _list(value: list[Any]) -> str:
-    return f"[{','.join([_TEXT[type(one)](one) for one in value])}]"
 
 
 def _dict(value: dict[str, Any]) -> str:

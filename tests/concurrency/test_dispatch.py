@@ -32,6 +32,8 @@ def test_batches_at_once_get_their_own_ids(step, monkeypatch):
     Fails, on MySQL, with ids that are counted on from the first.
     """
     monkeypatch.setattr(insert, "ROWS", 20)
+    # On MySQL the full chunks then go by JSON_TABLE, and the last one as rows of values.
+    monkeypatch.setattr("django_leasequeue.db.inserts._MANY_ROWS", 20)
 
     def dispatch(number):
         if not connection.features.can_return_rows_from_bulk_insert:

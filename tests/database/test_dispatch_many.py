@@ -4,13 +4,14 @@ import datetime as dt
 
 import pytest
 from django.db import DatabaseError, connection, transaction
+from django.db.models.signals import post_init
 
 from django_leasequeue import Dedup, JobSpec
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import DedupConflict
 from django_leasequeue.jobs import insert
-from django_leasequeue.models import Job
+from django_leasequeue.models.job import Dependency, Expiry, GroupWait, Job
 from django_leasequeue.outcomes import Succeeded
 from tests.factories import JobFactory
 from tests.helpers import failing
@@ -169,6 +170,86 @@ def test_the_jobs_that_are_returned():
         for name, value in row(answer.job).items():
             if name != "last_token":
                 assert getattr(answer.job, name) == value, name
+
+
+# --- Specs that differ only in their arguments
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"queue": "ä", "group": "50%s", "priority": -3, "delay": 60, "timeout": 5},
+        {"run_at": dt.datetime(2031, 1, 2, tzinfo=dt.UTC), "max_attempts": 4},
+        {"queue": "limited"},
+    ],
+)
+def test_a_series_is_stored_as_one_by_one(options, settings):
+    """The jobs read like their rows, and share no list or dict."""
+    settings.LEASEQUEUE = {"QUEUES": {"limited": {"RATE": {"limit": 5, "per": 1}}}}
+    bound = add.using(**options)
+    specs = [bound.spec(1, b=2), bound.spec([3], 4), bound.spec(a=5, b=6)]
+    jobs = [answer.job for answer in many(specs)]
+    for spec, job in zip(specs, jobs, strict=True):
+        stored, single = row(job), row(bound.dispatch(*spec.args, **spec.kwargs).job)
+        assert {name: getattr(job, name) for name in stored} == stored
+        for values in (stored, single):
+            start = values.pop("created_at")
+            values["run_at"] -= options.get("run_at", start)
+            del values["id"], values["last_token"]
+        assert stored == single
+    for name in ("args", "kwargs", "meta", "errors", "_state"):
+        assert len({id(getattr(job, name)) for job in jobs}) == 3, name
+
+
+@pytest.mark.parametrize("option", ["expires", "after_group", "after"])
+def test_a_series_gets_its_rows_in_other_tables(option):
+    value, model = {
+        "expires": (60, Expiry),
+        "after_group": ("g", GroupWait),
+        "after": (JobFactory(group="g"), Dependency),
+    }[option]
+    bound = add.using(**{option: value})
+    many([bound.spec(1, 2), bound.spec(3, 4)])
+    assert model.objects.count() == 2
+
+
+@pytest.mark.parametrize("length", [996, 997])
+def test_every_text_of_a_long_series_arrives(length):
+    """MySQL takes arguments of up to 1,000 characters of JSON in another form."""
+    texts = ['"', "\\", "\n", "%s", "ä\U0001f600", "'; --", None, 1e22, 2**70]
+    texts = [*texts, "x" * length] * 10
+    bound = add.using(group="ä", delay=1)
+    with statements() as seen:
+        answers = many(bound.spec(text, b=n) for n, text in enumerate(texts))
+    assert list(Job.objects.order_by("id").values_list("id", "args", "kwargs")) == [
+        (answers[n].job.id, [text], {"b": n}) for n, text in enumerate(texts)
+    ]
+    is_mysql = connection.display_name == "MySQL"
+    assert any("JSON_TABLE" in sql for sql in seen) == (is_mysql and length == 996)
+
+
+@pytest.mark.skipif(connection.vendor != "mysql", reason="InnoDB's lock")
+def test_no_insert_from_a_select_where_it_would_block_other_inserts():
+    def in_mode_1(execute, sql, *rest):
+        return execute(sql.replace("@@innodb_autoinc_lock_mode", "1"), *rest)
+
+    with connection.execute_wrapper(in_mode_1), statements() as seen:
+        many(add.spec(number, 0) for number in range(100))
+    assert not any("JSON_TABLE" in sql for sql in seen)
+
+
+def test_an_error_while_the_instances_are_made_stores_nothing():
+    def refuse(**kwargs):
+        raise ZeroDivisionError
+
+    post_init.connect(refuse, sender=Job)
+    try:
+        with pytest.raises(ZeroDivisionError):
+            many([add.spec(1, 2), add.spec(3, 4)])
+    finally:
+        post_init.disconnect(refuse, sender=Job)
+    assert not Job.objects.exists()
 
 
 # --- All or nothing

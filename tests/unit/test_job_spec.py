@@ -10,7 +10,7 @@ from django.utils.translation import gettext_lazy
 
 from django_leasequeue import Dedup, JobSpec, Rate
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
-from django_leasequeue.tasks.job_spec import Batch, dispatched_by, prepare_job
+from django_leasequeue.tasks.job_spec import dispatched_by, prepare_batch, prepare_job
 from tests import tasks
 from tests.job_rows import temporary_task
 from tests.models import Effect
@@ -329,6 +329,9 @@ def test_a_batch_prepares_each_spec_as_if_it_were_the_only_one():
             with dispatched_by("another origin"):
                 yield bound.spec([3], b=40)
             yield bound.spec(a=5, b=6)
+            lines = [0]
+            for lines[0] in (7, 8):
+                yield bound.spec(lines, b=lines)
         for meta["number"] in (1, 2):
             yield tasks.add.using(meta=meta).spec(1, 2)
         for option in (
@@ -339,7 +342,7 @@ def test_a_batch_prepares_each_spec_as_if_it_were_the_only_one():
             keyed = type(tasks.add)(dataclasses.replace(tasks.add.options, **option))
             yield from (keyed.spec(1, 2), keyed.spec(3, 4))
 
-    batch = list(map(Batch().prepare, specs()))
+    batch = [job for series in prepare_batch(specs())[1] for job in series.jobs()]
     assert batch == list(map(prepare_job, specs()))
     assert batch[0].values["meta"] is not batch[1].values["meta"]
 
@@ -348,7 +351,19 @@ def test_a_batch_prepares_each_spec_as_if_it_were_the_only_one():
     "wrong", [{"priority": True}, {"args": [1]}, {"args": [1, object()]}]
 )
 def test_a_batch_refuses_a_wrong_spec_after_a_similar_one(wrong):
-    batch, right = Batch(), tasks.add.using(priority=1).spec(1, 2)
-    batch.prepare(right)
-    with pytest.raises(TypeError):
-        batch.prepare(right._replace(**wrong))
+    right = tasks.add.using(priority=1).spec(1, 2)
+    with pytest.raises(TypeError, match="In spec 2 "):
+        prepare_batch([right, right, right._replace(**wrong)])
+
+
+@pytest.mark.parametrize("wrong", [add.spec(b=2), add.spec(1, a=2)])
+def test_arguments_that_fitted_do_not_excuse_others(wrong):
+    prepare_job(add.spec(1, b=2))
+    for _ in range(2):
+        with pytest.raises(TypeError, match="don't fit"):
+            prepare_job(wrong)
+
+
+def test_a_function_for_the_dedup_id_cant_change_the_arguments():
+    options = dataclasses.replace(add.options, dedup=lambda a, b: a.pop())
+    assert prepare_job(type(add)(options).spec(["k"], 2)).values["args"] == [["k"], 2]
