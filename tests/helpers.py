@@ -18,6 +18,8 @@ from django.db import connections
 
 # Seconds for whatever a test waits for: a machine may be busy with much else.
 DEADLINE = 120
+# A factor for the rounds and rows of tests that repeat themselves; the whole matrix raises it.
+DEPTH = int(os.environ.get("LEASEQUEUE_TEST_ROUNDS", "1"))
 
 
 def together(count, function, *, return_exceptions=False, timeout=2 * DEADLINE):

@@ -1,6 +1,5 @@
 """Dedup between rivals: callers, workers and batches that want one id at one time."""
 
-import os
 import threading
 from contextlib import ExitStack
 
@@ -17,12 +16,9 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.callers import caller
 from tests.factories import JobFactory
-from tests.helpers import DEADLINE, eventually, in_thread, paused, together
+from tests.helpers import DEADLINE, DEPTH, eventually, in_thread, paused, together
 from tests.job_rows import claim, claim_under_way, row
 from tests.tasks import add
-
-# Times as many rounds of each race; 1 is enough to see it, 10 is for changes of the locks.
-TIMES = int(os.environ.get("LEASEQUEUE_TEST_ROUNDS", "1"))
 
 with_row_locks = pytest.mark.skipif(
     settings.DATABASE == "sqlite", reason="no row locks: a writer is alone"
@@ -53,7 +49,7 @@ def finish(job):
 
 def test_014_one_job_of_one_id():
     """32 callers at once: one adds, and each other is told which job won."""
-    rounds, callers = 20 * TIMES, 32
+    rounds, callers = 20 * DEPTH, 32
     gate = threading.Barrier(callers)
 
     def dispatch_in_each_round(_):
@@ -75,7 +71,7 @@ def test_014_one_job_of_one_id():
 
 def test_014_one_job_of_an_id_that_is_taken_over():
     """The same where the id's former job has finished: its id moves once."""
-    rounds, callers = 10 * TIMES, 16
+    rounds, callers = 10 * DEPTH, 16
     gate = threading.Barrier(callers)
     former = [holder(succeeded=True, dedup_id=f"k{n}") for n in range(rounds)]
 
@@ -451,7 +447,7 @@ def test_why_holders_are_locked_by_primary_key(broken, monkeypatch):
 
 def test_no_dispatch_is_lost_between_runs():
     """Each caller is followed by a run that starts after it asked, whatever the worker does."""
-    callers, each = 6, 25 * TIMES
+    callers, each = 6, 25 * DEPTH
     asked = []
     seen = []
     done = threading.Event()
@@ -488,9 +484,11 @@ def test_no_dispatch_is_lost_between_runs():
 @with_row_locks
 @pytest.mark.parametrize("inside", [False, True], ids=["alone", "in transactions"])
 @pytest.mark.parametrize("kind", ["new", "finished", "pending", "mixed"])
-def test_two_batches_over_the_same_ids_in_opposite_orders(kind, inside):
+def test_two_batches_over_the_same_ids_in_opposite_orders(kind, inside, monkeypatch):
     """They wait for each other, but never in a ring: no error, one job per id, ids in order."""
-    rounds, size = 3 * TIMES, 100
+    # Two single statements would seldom overlap.
+    monkeypatch.setattr("django_leasequeue.jobs.insert.ROWS", 2)
+    rounds, size = 3 * DEPTH, 24
     gate = threading.Barrier(2)
     troubles = []
 

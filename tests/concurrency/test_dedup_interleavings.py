@@ -5,7 +5,6 @@ afterwards are those of one of the two calls made after the other. A claim, canc
 may also pass over a row that the dispatch has locked: then it says so, and has done nothing.
 """
 
-import os
 import re
 from itertools import islice
 from typing import Any, NamedTuple
@@ -21,6 +20,7 @@ from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.factories import JobFactory
+from tests.helpers import DEPTH
 from tests.interleavings import Actor, explore
 from tests.job_rows import claim
 from tests.tasks import add
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.skipif(
 )
 
 # Some orders of each scene, chosen at random; all of them, thousands, if it is not 1.
-SOME = 6 if os.environ.get("LEASEQUEUE_TEST_ROUNDS", "1") == "1" else None
+SOME = 6 if DEPTH == 1 else None
 NOTHING = "nothing"
 PLAIN = {}
 RERUN = {"rerun": True, "replace": True}

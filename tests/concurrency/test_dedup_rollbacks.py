@@ -1,6 +1,5 @@
 """Very many callers, very many ids, and transactions that are rolled back at random."""
 
-import os
 import random
 from collections import defaultdict
 
@@ -10,18 +9,16 @@ from django.db import OperationalError, connection, transaction
 
 from django_leasequeue import db
 from django_leasequeue.models import Job
-from tests.helpers import DEADLINE, together
+from tests.helpers import DEADLINE, DEPTH, together
 from tests.tasks import add
 
 pytestmark = pytest.mark.skipif(
     settings.DATABASE == "sqlite", reason="no row locks: a writer is alone"
 )
 
-# 100 times as many ids are the 10,000 of the long run.
-TIMES = int(os.environ.get("LEASEQUEUE_TEST_ROUNDS", "1"))
-CALLERS, IDS = 64, 100 * TIMES
+CALLERS, IDS = 64, 100 * DEPTH
 # How many of the callers want each id.
-RIVALS = 6 if TIMES == 1 else 2
+RIVALS = 6 if DEPTH == 1 else 2
 
 
 class ChangedMind(Exception):
@@ -59,7 +56,7 @@ def test_one_job_an_id_whichever_caller_rolls_back():
             del wanted[: len(some)]
         return told, rolled_back, again
 
-    results = together(CALLERS, call, timeout=6 * DEADLINE * max(1, TIMES / 10))
+    results = together(CALLERS, call, timeout=6 * DEADLINE * max(1, DEPTH / 10))
     jobs = {job.dedup_id: job.pk for job in Job.objects.all()}
     assert len(jobs) == Job.objects.count()
     answers = defaultdict(list)

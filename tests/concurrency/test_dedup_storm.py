@@ -1,6 +1,5 @@
 """Six dispatchers and four workers on three ids, all the time at once."""
 
-import os
 import threading
 from collections import Counter
 
@@ -13,12 +12,10 @@ from django_leasequeue import Dedup
 from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
-from tests.helpers import DEADLINE, eventually, in_thread, together
+from tests.helpers import DEADLINE, DEPTH, eventually, in_thread, together
 from tests.job_rows import claim
 from tests.tasks import add
 
-# Times as many dispatches.
-TIMES = int(os.environ.get("LEASEQUEUE_TEST_ROUNDS", "1"))
 DISPATCHERS, WORKERS, IDS = 6, 4, 3
 
 
@@ -58,7 +55,7 @@ def test_storm(dispatch):
     No deadlock either, but for what inside() says: a batch then runs again by itself.
     """
     # A batch is a dispatch for each id.
-    each = (10 if dispatch is in_a_batch else 30) * TIMES
+    each = (10 if dispatch is in_a_batch else 30) * DEPTH
     stop = threading.Event()
     troubles, lost, ran = [], Counter(), Counter()
     watching = noting(troubles, lost)

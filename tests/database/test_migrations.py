@@ -16,7 +16,7 @@ from django_leasequeue.db import DatabaseNow, PartialIndex, PartialUnique
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.states import FINAL, Status
-from tests.helpers import DEADLINE, failing, worker_environment
+from tests.helpers import DEADLINE, DEPTH, failing, worker_environment
 from tests.job_rows import connection_lost
 from tests.many_jobs import multiply
 from tests.processes import ROOT
@@ -288,11 +288,14 @@ def migrations():
     return [name for label, name in loader.graph.forwards_plan(leaf[0]) if label == APP]
 
 
+ROWS = 10_000 if DEPTH > 1 else 500
+
+
 def fill(using, name):
-    """Make 10,000 rows in all states, by the models as they were at a migration."""
+    """Make ROWS rows in all states, by the models as they were at a migration."""
     state = MigrationExecutor(connections[using]).loader.project_state((APP, name))
     old = state.apps.get_model(APP, "Job")
-    count = 10_000 // len(STATES) + 1
+    count = ROWS // len(STATES) + 1
     for columns in STATES.values():
         columns = {"run_at": DatabaseNow(), "created_at": DatabaseNow(), **columns}
         job = old(task="tests.tasks.add", queue="q", args=[1, 2], **columns)
@@ -315,13 +318,13 @@ def migrate(using, name):
 
 @changes_tables
 def test_182_and_187_each_step_with_rows():
-    """Cases 182 and 187: forward, back and forward, with 10,000 rows in all states."""
+    """Cases 182 and 187: forward, back and forward, with rows in all states."""
     first, *others = migrations()
     with scratch_database(migrated=False) as using:
         migrate(using, first)
         fill(using, first)
         before = content(using)
-        assert len(before) >= 10_000
+        assert len(before) >= ROWS
         last = first
         for name in others:
             for target in (name, last, name):
