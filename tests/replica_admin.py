@@ -3,7 +3,6 @@
 import re
 
 import django
-from django.contrib import admin
 from django.db import connections
 from django.test import Client
 from django.test.utils import setup_test_environment
@@ -84,7 +83,6 @@ def main():
 if __name__ == "__main__":
     django.setup()
     setup_test_environment()
-    admin.autodiscover()  # which the settings leave out of processes without pages
     main()
     connections.close_all()
     print("done")

@@ -18,9 +18,10 @@ import tempfile
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
+_IS_IN_USE = os.environ.get("DJANGO_SETTINGS_MODULE") == __name__
 # The tests start hundreds of processes, and setting Django up leaves next to no garbage.
 # tests.apps turns the collector on again; settings that import these may not have that app.
-if os.environ.get("DJANGO_SETTINGS_MODULE") == __name__:
+if _IS_IN_USE:
     gc.disable()
 
 ENGINES = {
@@ -92,15 +93,8 @@ TASKS = {
     }
 }
 
-# The processes that the tests start show no pages: a tenth of their start would be to
-# load the admin's. That a worker starts beside them, other projects of the tests prove.
-ADMIN = (
-    "django.contrib.admin.apps.SimpleAdminConfig"
-    if "LEASEQUEUE_TEST_NAMES" in os.environ
-    else "django.contrib.admin"
-)
 INSTALLED_APPS = [
-    ADMIN,
+    "django.contrib.admin",
     "django.contrib.auth",
     "django.contrib.contenttypes",
     "django.contrib.messages",
@@ -137,3 +131,9 @@ PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 USE_TZ = True
 # Neither UTC nor whole hours from it, with DST: a time taken for UTC by mistake shows.
 TIME_ZONE = "America/St_Johns"
+
+# The processes that the tests start show no pages, and start sooner without the apps for
+# them. Other projects of the tests start workers beside the admin.
+if _IS_IN_USE and "LEASEQUEUE_TEST_NAMES" in os.environ:
+    INSTALLED_APPS = ["django_leasequeue", "tests"]
+    del MIDDLEWARE, TEMPLATES, ROOT_URLCONF

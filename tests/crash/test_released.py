@@ -54,8 +54,16 @@ def database(tmp_path):
         cursor.execute(f"DROP DATABASE {connection.ops.quote_name(name)}")
 
 
+@pytest.fixture(scope="module")
+def unpacked(tmp_path_factory):
+    """The old version in a folder: from the archive, each process would compile it again."""
+    folder = tmp_path_factory.mktemp("released")
+    shutil.unpack_archive(OLD, folder)
+    return folder
+
+
 @pytest.fixture
-def start(tmp_path, database):
+def start(tmp_path, database, unpacked):
     """Start `manage.py` with arguments, or a script, with a version of the package."""
 
     def start(version, *arguments, script=None):
@@ -69,7 +77,7 @@ def start(tmp_path, database):
             arguments = ["-c", "\n".join([*lines, script])]
         else:
             arguments = ["-m", "django", *arguments]
-        places = [str(OLD)] if version == "old" else []
+        places = [str(unpacked)] if version == "old" else []
         names = dict.fromkeys(("default", "other"), database)
         return subprocess.Popen(
             [sys.executable, *arguments],
