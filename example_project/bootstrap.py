@@ -27,7 +27,7 @@ APT = (
     "Acquire::Retries=3",
 )
 # The tests prepare in several threads, and only one apt-get can work at a time.
-_APT_LOCK = threading.Lock()
+APT_LOCK = threading.Lock()
 
 
 class CannotInstall(Exception):
@@ -84,7 +84,7 @@ def apt_install(packages, purpose):
     print(f"Installing {wanted}, to {purpose} ...", flush=True)
     apt = [*prefix, "env", "DEBIAN_FRONTEND=noninteractive", *APT]
     install = ["install", "-y", "--no-remove", "--no-install-recommends"]
-    with _APT_LOCK, _no_cluster(prefix):
+    with APT_LOCK, _no_cluster(prefix):
         _apt_update(tuple(apt))
         _run([*apt, *install, *packages], f"apt-get could not install {wanted}")
 

@@ -1,6 +1,7 @@
 """Run the tests on every database: `python3 -m tests`, README's second command.
 
-    python3 -m tests                                  # what CI runs, in some twelve minutes
+    python3 -m tests                                  # in some nine minutes
+    python3 -m tests --checks                         # also lint, types, package and browser
     python3 -m tests --db sqlite                      # less of it
     python3 -m tests --db mysql -- tests/database/test_claim.py -k order
     python3 -m tests --matrix                         # every version, in some 55 minutes
@@ -63,6 +64,11 @@ class Session:
         self.program_of = {}  # series -> the Python of its virtual environment
         self.has_galera = False
 
+    @property
+    def newest(self):
+        """The Python of the newest virtual environment."""
+        return self.program_of[max(self.program_of, key=numbers)]
+
     def main(self):
         """Do it all; return the exit code."""
         started = time.monotonic()
@@ -70,20 +76,17 @@ class Session:
         suite_runs.RESULTS.mkdir(parents=True)
         with self.words_of_progress(started):
             self.find_pythons()
-            programs = self.find_servers()
-            # Before find_tools(), or pip would wait for the browser's installation.
             extras = self.prepare_drivers()
-            with ThreadPoolExecutor(2) as beside:
-                made = beside.submit(self.make_environments, extras)
-                found = beside.submit(self.find_tools, programs)
-                with servers.running(programs.values()) as running:
-                    made.result()
-                    found.result()
-                    self.plan(dict(zip(programs, running, strict=True)))
-                    self.runner.run(self.first)
-                    self.runner.run(self.runs)
+            with contextlib.ExitStack() as stack, ThreadPoolExecutor(1) as beside:
+                starting = beside.submit(self.start_servers, stack)
+                self.make_environments(extras)
+                self.plan_checks()
+                self.runner.run(self.first)
+                running = starting.result()
+                self.plan(running)
+                self.runner.run(self.runs)
             self.report_coverage()
-        return self.report(programs, time.monotonic() - started)
+        return self.report(running, time.monotonic() - started)
 
     @contextlib.contextmanager
     def words_of_progress(self, started):
@@ -130,6 +133,15 @@ class Session:
             this = machine.this_interpreter()
             self.python_of[this.series] = this
 
+    def start_servers(self, stack):
+        """Install and start the servers, which `stack` stops; return name -> Server."""
+        programs = self.find_servers()
+        with ThreadPoolExecutor(1) as beside:
+            tools = beside.submit(self.find_tools, programs)
+            running = stack.enter_context(servers.running(programs.values()))
+            tools.result()
+        return dict(zip(programs, running, strict=True))
+
     def find_servers(self):
         """Return the servers to start: name -> Program. Others are left out."""
         install = not self.options.no_install
@@ -164,7 +176,11 @@ class Session:
                 machine.pooler(install=install)
             except ServerMissing as missing:
                 self.say_missing(f"PostgreSQL behind a pooler: {missing}")
-        if "sqlite" in self.options.db and not self.options.chosen:
+        if (
+            "sqlite" in self.options.db
+            and self.options.checks
+            and not self.options.chosen
+        ):
             try:
                 machine.browser(install=install)
             except ServerMissing as missing:
@@ -218,7 +234,6 @@ class Session:
         """Make the list of runs. `running`: the Server of each name."""
         newest = max(self.program_of, key=numbers)
         oldest = min(self.program_of, key=numbers)
-        self.newest = self.program_of[newest]
         planned = []  # (whether it can wait, place among the parts, Run)
 
         def add(part, run, can_wait=False):
@@ -235,6 +250,9 @@ class Session:
                 else:
                     parts = matrix.usual(database)
                 for part, tests in parts.items():
+                    if part in matrix.WITH_CHECKS and not self.options.checks:
+                        self.left_out.append(f"{series} {part}: runs with --checks")
+                        continue
                     run = self.planned(series, database, part, tests)
                     if database in running:
                         run.environment.update(servers.environment([running[database]]))
@@ -250,6 +268,9 @@ class Session:
                     "others", suite_runs.Run("cluster", words, program, is_pytest=False)
                 )
         self.runs += [run for _, _, run in sorted(planned, key=lambda item: item[:2])]
+
+    def plan_checks(self):
+        """Make the list of what runs first, since it needs no server."""
         checks = CHECKS if self.options.checks else {}
         if self.options.matrix:
             checks = CHECKS | OTHER_CHECKS
@@ -300,8 +321,8 @@ class Session:
             self.runs.append(run)
         print(f"\n{run.log.read_text()}")
 
-    def report(self, programs, seconds):
-        versions = {name: str(program) for name, program in programs.items()}
+    def report(self, running, seconds):
+        versions = {name: str(server.program) for name, server in running.items()}
         versions["sqlite"] = f"SQLite {sqlite_version(self.newest)}"
         print("\nPython   Django  Database            Tests          Result")
         for run in [*self.runs, *self.first]:
@@ -362,7 +383,7 @@ def parse(arguments):
     add("--db", type=names, help=f"of {', '.join(known)}")
     add("--python", type=names, default=[], help=f"of {', '.join(PAIRS)} (the newest)")
     add("--matrix", action="store_true", help="every Python, Django and server")
-    add("--checks", action="store_true", help="lint, format and types too")
+    add("--checks", action="store_true", help="also lint, types, package and browser")
     add("--coverage", action="store_true", help="measure and list the coverage")
     add("--require-all", action="store_true", help="what is missing is a failure")
     add("--no-install", action="store_true", help="install no server or browser")
@@ -376,6 +397,7 @@ def parse(arguments):
             f"no such database: {', '.join(sorted(wrong))}; there are "
             f"{', '.join(known)}"
         )
+    options.checks |= options.matrix
     options.pytest = rest
     options.chosen = any(os.path.exists(word.partition("::")[0]) for word in rest)
     return options

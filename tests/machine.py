@@ -199,7 +199,8 @@ def install_from_conda(package, folder):
 
 def _unpack(script, *arguments):
     arguments[-1].parent.mkdir(parents=True, exist_ok=True)
-    _run_script(script, *arguments)
+    with bootstrap.APT_LOCK:
+        _run_script(script, *arguments)
 
 
 def _run_script(*command):

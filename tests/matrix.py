@@ -40,7 +40,6 @@ LOST_SERVERS = _files(
 STOPS = _files(
     "crash",
     "cancel",
-    "demo",
     "frozen",
     "recycling",
     "sigterm",
@@ -49,6 +48,13 @@ STOPS = _files(
 )
 # The admin in a real browser, where neither Python nor the database makes a difference.
 BROWSER = "tests/browser"
+# The built package, the demo, and projects that are set up as the manual says.
+PROJECTS = [
+    *_files("crash", "demo", "deployment", "readme", "tutorial"),
+    *_files("unit", "bare_project", "packaging"),
+]
+# Parts that run only with --checks: a change of the queue seldom breaks them, and they are slow.
+WITH_CHECKS = {"browser", "projects"}
 # Whether the benchmarks run.
 BENCHMARKS = "tests/crash/test_benchmarks.py"
 # What meets SQL that this package writes itself, or changes as Django has written it.
@@ -188,8 +194,9 @@ PARTS = [
     "others",
     "commands",
     "browser",
-    "races",
     "statements",
+    "projects",
+    "races",
     "units",
     "admin",
     "chosen",
@@ -210,7 +217,7 @@ def usual(database, *, is_matrix=False):
     """Return the parts of the usual run on a database: name -> pytest's arguments."""
     if database == "sqlite":
         return {
-            "kills": _without([KILLS], BENCHMARKS, *STOPS),
+            "kills": _without([KILLS], BENCHMARKS, *STOPS, *PROJECTS),
             "stops": STOPS,
             "others": _without(
                 ["tests"], RACES, KILLS, BROWSER, ADMIN, *COMMANDS, "tests/unit"
@@ -219,7 +226,8 @@ def usual(database, *, is_matrix=False):
             "admin": [ADMIN],
             "races": [RACES],
             "browser": [BROWSER],
-            "units": ["tests/unit"],
+            "projects": PROJECTS,
+            "units": _without(["tests/unit"], *PROJECTS),
         }
     races = _without([RACES], *RACES_OF_WORKERS)
     if database != "mariadb-11.8" and not is_matrix:
@@ -256,7 +264,7 @@ def whole(database, *, is_newest, is_oldest):
         kills = _without([KILLS], *elsewhere)
         return {"kills": kills, "races": [RACES], "others": others}
     if is_newest:
-        return {**usual(database), "kills": _without([KILLS], *STOPS)}
+        return {**usual(database), "kills": _without([KILLS], *STOPS, *PROJECTS)}
     if is_oldest:
         others = _without(["tests"], RACES, KILLS, BROWSER, *OWN_FILES)
         return {"kills": PER_PYTHON, "others": others}

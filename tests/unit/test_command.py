@@ -75,6 +75,7 @@ def planned(*words):
     """Return the names of the runs that a call would start, of two Pythons."""
     session = Session(parse(list(words)))
     session.program_of = {"3.11": "old", "3.13": "new"}
+    session.plan_checks()
     session.plan({})
     return [run.name for run in [*session.first, *session.runs]]
 
@@ -84,6 +85,13 @@ def test_the_matrix_has_chaos_and_all_checks_besides():
     for name in ("chaos sqlite", "chaos mariadb", "pyright", "docs", "lint"):
         assert names.count(name) == 1
     assert not {"chaos sqlite", "docs"} & set(planned("--checks"))
+
+
+@pytest.mark.parametrize("flag", ["--checks", "--matrix"])
+def test_the_browser_and_the_projects_come_with_the_checks(flag):
+    slow = {"3.13 6.1 sqlite browser", "3.13 6.1 sqlite projects"}
+    assert slow <= set(planned(flag))
+    assert not slow & set(planned())
 
 
 def test_chosen_tests_run_alone():
