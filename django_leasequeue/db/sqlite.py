@@ -2,6 +2,9 @@
 
 SQLite has usually counted nothing by which to choose an index, so each is named. NOT INDEXED
 leaves the way by primary key. Lists are JSON.
+
+Python's driver gives up the GIL for each row and each value that it reads, while the statement
+keeps the write lock. So claims and settles of many jobs have forms that return fewer of them.
 """
 
 # Seconds until the job expires; NULL if it has started before this claim.
@@ -121,6 +124,7 @@ WHERE status = 'pending' AND id IN (
     ORDER BY run_at, id LIMIT %(limit)s)
 RETURNING {_COLUMNS}, claims, last_attempted_at
 """
+CLAIM_AS_JSON = CLAIM.replace("RETURNING", "RETURNING JSON_ARRAY(") + ")"
 
 # The transaction has the write lock by then.
 LOCK_DUE = f"""
@@ -152,7 +156,7 @@ WHERE status = 'running' AND processing_token = %(token)s
 """
 
 # In a transaction that keeps all others out, the token alone is the guard.
-SETTLE = f"""
+SETTLE_WITHOUT_IDS = f"""
 UPDATE leasequeue_job NOT INDEXED SET
     status = 'succeeded',
     attempts = attempts + 1,
@@ -170,5 +174,5 @@ WHERE id = job
     AND claims = %(claims)s AND status = 'running' AND NOT rerun
     AND (%(token_only)s OR processing_until >
         STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f000', 'now', %(buffer)s || ' seconds'))
-RETURNING id
 """
+SETTLE = f"{SETTLE_WITHOUT_IDS}RETURNING id"

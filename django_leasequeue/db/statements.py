@@ -13,7 +13,8 @@ They are written as SQL, by the same names in `postgresql`, `mysql` and `sqlite`
   LOCK_DUE_LIMITED: LOCK_DUE for a lane of limited jobs (`blocked` is 4: states.LIMITED);
 - CLAIMED: what a claim has started;
 - SETTLE: write the successes of runs whose leases last, and for which no other run was asked;
-  LOCK_HELD: the locking read before it, where an update does not return its rows.
+  LOCK_HELD: the locking read before it, where an update does not return its rows;
+- CLAIM_AS_JSON, SETTLE_WITHOUT_IDS, on SQLite: CLAIM and SETTLE for many jobs.
 """
 
 import contextlib
@@ -26,7 +27,7 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.db import DatabaseError, Error, transaction
+from django.db import DatabaseError, Error, OperationalError, transaction
 from django.db.models import CharField, Model, QuerySet
 
 from django_leasequeue import clock
@@ -49,6 +50,8 @@ WORKER_IDS = 4000
 MOST_TEXT = 32 * 2**20
 # Reads of claim_chosen() in one lane, each of more rows than the last, and the most rows of one.
 _READS, _MOST_ROWS = 5, 500
+# From so many jobs on, SQLite gets the statements for many.
+_MANY = 50
 
 
 class Lane(NamedTuple):
@@ -375,15 +378,30 @@ def _claimed(
     # The rows of one statement have their time in common.
     times: dict[Any, datetime] = {}
     found = []
-    for *columns, at in fetch(connection, _text(name, rows), values):
+    for *columns, at in _fetch_claimed(rows, name, values):
         if at not in times:
             times[at] = read_time(at, connection)
         found.append(ClaimedRow._make([*columns, times[at]]))
     return found
 
 
+def _fetch_claimed(
+    rows: QuerySet[Any], name: str, values: Mapping[str, Any]
+) -> Sequence[Sequence[Any]]:
+    connection = transaction.get_connection(rows.db)
+    if connection.vendor == "sqlite" and name == "CLAIM" and values["limit"] >= _MANY:
+        try:
+            texts = fetch(connection, _text("CLAIM_AS_JSON", rows), values)
+            return [json.loads(text) for (text,) in texts]
+        except OperationalError as error:
+            # Raw SQL can put bytes into any column, which JSON can't hold. Nothing was claimed.
+            if "BLOB" not in str(error):
+                raise
+    return fetch(connection, _text(name, rows), values)
+
+
 class _RowsChanged(Exception):
-    """Rows that were locked no longer meet the condition, by the clock: nothing is written."""
+    """Some of the rows no longer meet the condition of an update: nothing is written."""
 
 
 def settle(
@@ -432,6 +450,16 @@ def settle(
         if len(texts) > 1
         else {"result": texts.pop(), "results": None}
     )
+    if connection.vendor == "sqlite" and len(results) >= _MANY:
+        with (
+            contextlib.suppress(_RowsChanged),
+            transaction.atomic(using=rows.db),
+            connection.cursor() as cursor,
+        ):
+            cursor.execute(_text("SETTLE_WITHOUT_IDS", rows), held | written)
+            if cursor.rowcount != len(results):
+                raise _RowsChanged
+            return list(results)
     needs_no_block = (
         in_block if connection.in_atomic_block else _sees_newest(connection)
     )

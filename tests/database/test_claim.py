@@ -637,6 +637,15 @@ def test_a_claim_beside_keyed_jobs_writes_the_same():
     assert alike[0] == alike[1]
 
 
+@pytest.mark.skipif(connection.vendor != "sqlite", reason="others keep to types")
+def test_bytes_in_a_row_do_not_stop_a_large_claim():
+    jobs = JobFactory.create_batch(3)
+    with connection.cursor() as cursor:
+        sql = "UPDATE leasequeue_job SET args = %s WHERE id = %s"
+        cursor.execute(sql, [b"[100, 200]", jobs[1].id])
+    assert [job.fence for job in claim(500)] == [(job.id, 1) for job in jobs]
+
+
 # --- A guess at the lane
 
 guesses = pytest.mark.skipif(

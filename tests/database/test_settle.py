@@ -35,6 +35,7 @@ from tests.job_rows import (
     time_of_reruns,
 )
 from tests.models import Effect
+from tests.tasks import add
 
 ERROR = {
     "exception_class": "builtins.ValueError",
@@ -632,3 +633,14 @@ def test_other_database():
     [settled] = Job.objects.using("other").settle([(job, Succeeded())])
     assert settled.verdict is Verdict.WRITTEN
     assert row(job, using="other")["status"] == Status.SUCCEEDED
+
+
+@pytest.mark.parametrize("lost", [0, 1])
+def test_a_large_group_tells_which_successes_were_written(lost):
+    Job.objects.dispatch_many(add.spec(number, 0) for number in range(60))
+    jobs = claim(60)
+    Job.objects.release(jobs[0].token, [job.id for job in jobs[:lost]])
+    results = Job.objects.settle([(job, Succeeded()) for job in jobs])
+    expected = [Verdict.LOST] * lost + [Verdict.WRITTEN] * (60 - lost)
+    assert [result.verdict for result in results] == expected
+    assert Job.objects.filter(status=Status.SUCCEEDED, attempts=1).count() == 60 - lost
