@@ -6,6 +6,7 @@ from bisect import bisect_left
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from math import inf
 from typing import Any
 from uuid import UUID
 
@@ -94,12 +95,16 @@ class ClaimedJob:
     def waited(self) -> float | None:
         """Seconds from when the job was due and unblocked to its start; None if unknown."""
         due = self.due_at
-        if due is None or self.began_at is None:
+        # Raw SQL can store '-infinity' on PostgreSQL, and any text on SQLite.
+        if due is None or due == -inf or self.began_at is None:
             return None
         if isinstance(due, str):
-            due = datetime.fromisoformat(due)
+            try:
+                due = datetime.fromisoformat(due)
+            except ValueError:
+                return None
         if isinstance(due, datetime):
-            due = (due - _EPOCH).total_seconds()
+            due = due.timestamp() if due.tzinfo else (due - _EPOCH).total_seconds()
         waited = self.claimed_at.timestamp() - due + self.began_at - self.received_at
         return waited if waited > 0 else 0.0
 

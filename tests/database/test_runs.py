@@ -1,6 +1,6 @@
 """The times of runs in their rows, and the counts of runs."""
 
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from django.core.management import call_command
@@ -68,6 +68,23 @@ def test_the_wait_counts_from_when_the_job_was_due_and_unblocked(unblocked, left
     job.began_at = job.received_at + 5
     since_due = (job.claimed_at - due).total_seconds() + 5
     assert job.waited == pytest.approx(since_due - left_out)
+
+
+@pytest.mark.parametrize(
+    ("due", "waited"),
+    [
+        ("2020-01-01T00:00:00Z", 60),
+        ("2020-01-01 02:00:00+02:00", 60),
+        ("2019-02-30 00:00:00", None),
+        (float("-inf"), None),
+    ],
+)
+def test_the_wait_of_a_job_whose_run_at_was_written_by_raw_sql(due, waited):
+    tasks.add.dispatch(1, 2)
+    [job] = claim()
+    job.due_at, job.claimed_at = due, datetime(2020, 1, 1, 0, 1, tzinfo=UTC)
+    job.began_at = job.received_at = 0.0
+    assert job.waited == waited
 
 
 def test_a_worker_counts_also_runs_that_leave_no_row(settings):
