@@ -23,6 +23,7 @@ from django_leasequeue.db.prepared import (
     note_backend_pid,
     preparing_cursor,
 )
+from django_leasequeue.db.transactions import is_read_committed
 
 # Parameters of one statement: PostgreSQL's protocol counts them in 16 bits. For MySQL the
 # driver puts them into the text. SQLite is asked.
@@ -243,6 +244,10 @@ def _suits_json_table(connection: Any, columns: list[_Column]) -> bool:
     all other inserts unless innodb_autoinc_lock_mode is 2: MySQL's default, not MariaDB's.
     """
     if connection.mysql_is_mariadb or len(columns[0].values) < _MANY_ROWS:
+        return False
+    if not is_read_committed(connection):
+        # The binary log may then hold the statement instead of its rows. A replica would number
+        # them without the gaps, and so give the jobs other ids.
         return False
     for column in columns:
         if not column.is_text or max(map(len, column.values)) > _SHORT_TEXT:

@@ -21,6 +21,7 @@ from tests.job_rows import (
     deadlock,
     ending_after,
     ids,
+    isolation,
     row,
     statements,
     table,
@@ -185,7 +186,7 @@ def test_the_jobs_that_are_returned():
     ],
 )
 def test_a_series_is_stored_as_one_by_one(options, settings):
-    """The jobs read like their rows, and share no list or dict."""
+    """The jobs read like their rows, and each has its own arguments, meta and errors."""
     settings.LEASEQUEUE = {"QUEUES": {"limited": {"RATE": {"limit": 5, "per": 1}}}}
     bound = add.using(**options)
     specs = [bound.spec(1, b=2), bound.spec([3], 4), bound.spec(a=5, b=6)]
@@ -235,6 +236,14 @@ def test_no_insert_from_a_select_where_it_would_block_other_inserts():
         return execute(sql.replace("@@innodb_autoinc_lock_mode", "1"), *rest)
 
     with connection.execute_wrapper(in_mode_1), statements() as seen:
+        many(add.spec(number, 0) for number in range(100))
+    assert not any("JSON_TABLE" in sql for sql in seen)
+
+
+@pytest.mark.skipif(connection.vendor != "mysql", reason="MySQL's binary log")
+@pytest.mark.django_db(transaction=True)
+def test_no_insert_from_a_select_where_a_replica_could_give_other_ids():
+    with isolation("repeatable read"), transaction.atomic(), statements() as seen:
         many(add.spec(number, 0) for number in range(100))
     assert not any("JSON_TABLE" in sql for sql in seen)
 
