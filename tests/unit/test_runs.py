@@ -81,6 +81,24 @@ def test_rests_that_do_not_pay_become_rare(monkeypatch):
     assert 5 < looks < 10
 
 
+def test_rests_become_rare_if_another_job_keeps_the_processor_busy(monkeypatch):
+    """The quick jobs wait for a server, so four threads do four times as many."""
+    pool, looks = Simulated(monkeypatch, 0.001, 1), 0
+    for _ in range(1000):
+        pool.free, pool.per_job = -1000, 0.00025
+        pool.work(runs._LOOK_EVERY)
+        pool.per_job = 0.001
+        looks += pool.looks_of_a_rest()
+    assert looks < 10 * runs._MOST_LOOKS
+
+
+def test_rests_that_pay_follow_each_other(monkeypatch):
+    pool = Simulated(monkeypatch, 0.0005, 1)
+    for _ in range(3):
+        pool.work(2 * runs._SHORTEST_PAUSE)
+        assert pool.looks_of_a_rest() == runs._MOST_LOOKS
+
+
 def test_resting_threads_come_back_for_jobs_that_need_them_all(monkeypatch):
     rests, met, watch = threading.Event(), threading.Barrier(5), Rest._watch
     monkeypatch.setattr(Rest, "_watch", lambda rest: rests.set() or watch(rest))

@@ -13,6 +13,7 @@ from contextvars import Context
 from dataclasses import dataclass, field
 from datetime import timedelta
 from itertools import chain, groupby
+from math import inf
 from operator import attrgetter
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -185,12 +186,17 @@ class Rest:
             if clock.now() < self._next_at:
                 return
             longer = min(self._pause * 4, _LONGEST_PAUSE)
-            self._pause = _SHORTEST_PAUSE if self._watch() else longer
-            self._last_end = self._read()
-            self._next_at = self._last_end.at + self._pause
+            start = self._read()
+            kept_up = self._watch()
+            end = self._read()
+            # Jobs that wait look busy beside one that computes. Only their rate gives them away.
+            together = _per_job(self._last_end, start)
+            paid = kept_up and _per_job(start, end) <= max(2 * together, _INSTANT)
+            self._pause = _SHORTEST_PAUSE if paid else longer
+            self._last_end, self._next_at = end, end.at + self._pause
 
     def _watch(self) -> bool:
-        """Sleep while jobs wait and the first thread keeps up; return whether that paid."""
+        """Sleep while jobs wait and the first thread keeps up; return whether it did."""
         first = last = self._read()
         if _uses_more(_PARALLEL, self._last_end, first):
             return False
@@ -199,8 +205,8 @@ class Rest:
             if self._pool.free >= 0:
                 break
             now = self._read()
-            per_job = _QUICK if _uses_more(_BUSY, first, now) else _INSTANT
-            if now.at - last.at >= (now.done - last.done) * per_job:
+            longest = _QUICK if _uses_more(_BUSY, first, now) else _INSTANT
+            if _per_job(last, now) >= longest:
                 # The first look also counts jobs that other threads had begun.
                 return look > 1
             last = now
@@ -208,6 +214,11 @@ class Rest:
 
     def _read(self) -> _Reading:
         return _Reading(clock.now(), time.process_time(), self._pool.done)
+
+
+def _per_job(start: _Reading, end: _Reading) -> float:
+    done = end.done - start.done
+    return (end.at - start.at) / done if done else inf
 
 
 def _uses_more(cores: float, start: _Reading, end: _Reading) -> bool:
