@@ -79,10 +79,14 @@ class Session:
             extras = self.prepare_drivers()
             with contextlib.ExitStack() as stack, ThreadPoolExecutor(1) as beside:
                 starting = beside.submit(self.start_servers, stack)
-                self.make_environments(extras)
-                self.plan_checks()
-                self.runner.run(self.first)
-                running = starting.result()
+                try:
+                    self.make_environments(extras)
+                    self.plan_checks()
+                    self.runner.run(self.first)
+                    running = starting.result()
+                finally:
+                    # After Ctrl-C the other thread would go on to the next download.
+                    self.options.no_install = True
                 self.plan(running)
                 self.runner.run(self.runs)
             self.report_coverage()
@@ -144,11 +148,11 @@ class Session:
 
     def find_servers(self):
         """Return the servers to start: name -> Program. Others are left out."""
-        install = not self.options.no_install
         programs = {}
         for name in list(self.options.db):
             if name == "sqlite":
                 continue
+            install = not self.options.no_install
             try:
                 programs[name] = machine.server_program(name, install=install)
             except ServerMissing as missing:
