@@ -24,7 +24,7 @@ from example_project import bootstrap
 from example_project.bootstrap import CannotInstall
 from tests import machine, matrix, servers, suite_runs
 from tests.matrix import DATABASES, NEWEST_SERVERS, OLDER_SERVERS, PAIRS
-from tests.server_programs import NAMES, ServerMissing, kind_of
+from tests.server_programs import NAMES, OVERRIDES, ServerMissing, kind_of
 
 MYSQL_FAMILY = {"mariadb", "mysql"}
 # Seconds between two words of what is running.
@@ -157,7 +157,11 @@ class Session:
                 programs[name] = machine.server_program(name, install=install)
             except ServerMissing as missing:
                 self.options.db.remove(name)
-                self.say_missing(str(missing))
+                variable = OVERRIDES[kind_of(name)]
+                self.say_missing(
+                    f"{str(missing).strip()}\nTo use a server program of your own, set "
+                    f"{variable} to its path and pass --db {kind_of(name)}."
+                )
         return programs
 
     def find_tools(self, programs):
@@ -378,14 +382,20 @@ def parse(arguments):
         arguments, rest = arguments[:split], arguments[split + 1 :]
     parser = argparse.ArgumentParser(
         prog="python3 -m tests",
+        usage="%(prog)s [options] [-- pytest's arguments]",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
     every = ["sqlite", *NEWEST_SERVERS, *OLDER_SERVERS]
     known = list(dict.fromkeys([*DATABASES, *NAMES, *every]))
-    add("--db", type=names, help=f"of {', '.join(known)}")
-    add("--python", type=names, default=[], help=f"of {', '.join(PAIRS)} (the newest)")
+    add("--db", type=names, help=f"comma-separated, of {', '.join(known)}")
+    add(
+        "--python",
+        type=names,
+        default=[],
+        help=f"of {', '.join(PAIRS)} (default: the newest installed)",
+    )
     add("--matrix", action="store_true", help="every Python, Django and server")
     add("--checks", action="store_true", help="also lint, types, package and browser")
     add("--coverage", action="store_true", help="measure and list the coverage")

@@ -181,10 +181,7 @@ def _install_server(name):
         print(f"Unpacking {name} into a private folder ...", flush=True)
         _unpack(GET_SERVER, *UNPACKED[name], folder)
     else:
-        variable = server_programs.OVERRIDES[kind]
-        raise CannotInstall(
-            f"set {variable} to the path of its server program to {purpose}"
-        )
+        raise CannotInstall("it can't be installed from here")
 
 
 def install_from_conda(package, folder):
