@@ -103,7 +103,9 @@ def finished(process):
     return output
 
 
-def test_old_rows_are_whole_and_old_workers_go_on(start, tmp_path):
+def test_old_rows_are_whole_and_old_workers_go_on(
+    start, announcement, monkeypatch, tmp_path
+):
     finished(start("old", script=FILL))
     jobs = json.loads(finished(start("new", script=OPEN)).splitlines()[-1])
     assert Counter(job["status"] for job in jobs) == {
@@ -113,10 +115,16 @@ def test_old_rows_are_whole_and_old_workers_go_on(start, tmp_path):
     }
     assert [job["result"] for job in jobs[:4]] == ["ended", None, ["1", "2"], "grouped"]
 
+    monkeypatch.setenv("LEASEQUEUE_TEST_ANNOUNCEMENT", announcement.path)
     workers = [
         start(version, "runjobs", "--drain", "--threads=2")
         for version in ("old", "new")
     ]
+    # No job ends until both run one. Otherwise the first to start might run them all.
+    children = set()
+    while len(children) < len(workers):
+        children.add(announcement.wait())
+    announcement.release(len(jobs))
     outputs = [worker.communicate()[0] for worker in workers]
     runs = [line.split() for line in (tmp_path / "log").read_text().splitlines()]
     wanted = {f"{kind}-{n}" for kind in ("job", "key") for n in range(100)}

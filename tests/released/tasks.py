@@ -8,7 +8,9 @@ from django_leasequeue.backoff import Fixed
 
 @task
 def note(path, word):
-    """Write down which process ran it."""
+    """Write down which version ran it, after a handshake if the test asks for one."""
+    if announcement := os.environ.get("LEASEQUEUE_TEST_ANNOUNCEMENT"):
+        announce_then_wait(announcement)
     line = f"{word} {os.environ['LEASEQUEUE_TEST_VERSION']}\n"
     with open(path, "ab", buffering=0) as file:  # one write, so that lines stay whole
         file.write(line.encode())
