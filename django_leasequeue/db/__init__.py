@@ -5,7 +5,6 @@ hardly ever name a vendor, and never an error number.
 """
 
 from django_leasequeue.db.bounded_reads import (
-    awaited_groups,
     bounded_counts,
     earliest_times,
     finished_kinds,

@@ -328,21 +328,3 @@ def keys_by_trigrams(rows: QuerySet[Any], word: str, most: int) -> list[int] | N
             cursor.execute("SELECT set_config('enable_bitmapscan', 'on', true)")
             keys = list(rows.order_by().values_list("pk", flat=True)[: most + 1])
     return keys if len(keys) <= most else None
-
-
-def awaited_groups(using: str, after: str, most: int) -> list[str]:
-    """Return in order the next labels that jobs wait for, and "" first if a wait has that label.
-
-    One statement, which reads one of the rows with "", however many there are.
-    """
-    connection = connections[using]
-    label = connection.ops.quote_name("group")
-    with connection.cursor() as cursor:
-        cursor.execute(
-            f"SELECT label FROM (SELECT MIN({label}) AS label FROM leasequeue_groupwait) lowest"
-            f" WHERE label = '' UNION ALL SELECT label FROM (SELECT DISTINCT {label} AS label"
-            f" FROM leasequeue_groupwait WHERE {label} > %s ORDER BY 1 LIMIT {most:d}) later"
-            " ORDER BY 1",
-            [after],
-        )
-        return [found for (found,) in cursor.fetchall()]

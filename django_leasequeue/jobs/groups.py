@@ -16,6 +16,7 @@ from functools import partial
 from math import inf
 from typing import Any, NamedTuple
 
+from django.db import connections
 from django.db.models import Count, Max, Min, QuerySet
 
 from django_leasequeue import db
@@ -104,7 +105,7 @@ def start_on_commit(
 
 def _groups(rows: QuerySet[Any], seen: GroupState) -> list[str]:
     """Return the next groups for which jobs wait; forget groups for which none does."""
-    groups = db.awaited_groups(rows.db, seen.last, GROUPS)
+    groups = _awaited(rows.db, seen.last)
     seen.has_followers = FOLLOWERS in groups
     groups = [group for group in groups if group != FOLLOWERS]
     if not seen.last and len(groups) < GROUPS:
@@ -113,6 +114,24 @@ def _groups(rows: QuerySet[Any], seen: GroupState) -> list[str]:
         }
     seen.last = groups[-1] if len(groups) == GROUPS else ""
     return groups
+
+
+def _awaited(using: str, after: str) -> list[str]:
+    """Return in order the next labels that jobs wait for, and "" first if a wait has that label.
+
+    One statement, which reads one of the rows with "", however many there are.
+    """
+    connection = connections[using]
+    label = connection.ops.quote_name("group")
+    with connection.cursor() as cursor:
+        cursor.execute(
+            f"SELECT label FROM (SELECT MIN({label}) AS label FROM leasequeue_groupwait) lowest"
+            f" WHERE label = '' UNION ALL SELECT label FROM (SELECT DISTINCT {label} AS label"
+            f" FROM leasequeue_groupwait WHERE {label} > %s ORDER BY 1 LIMIT {GROUPS}) later"
+            " ORDER BY 1",
+            [after],
+        )
+        return [found for (found,) in cursor.fetchall()]
 
 
 def _unfinished_among(rows: QuerySet[Any], known: dict[str, int]) -> set[int]:

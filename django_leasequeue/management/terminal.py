@@ -28,7 +28,7 @@ from rich.text import Text
 from django_leasequeue import db
 from django_leasequeue.clock import seconds
 from django_leasequeue.models import Job
-from django_leasequeue.tasks.errors import safe
+from django_leasequeue.worker.log import safe
 
 # Columns where there is no terminal to ask: nothing is cut or wrapped for a file or a pipe.
 _WIDE = 10_000

@@ -1,10 +1,9 @@
-"""What is stored and shown of exceptions: bounded text that every database and terminal takes."""
+"""What is stored and shown of exceptions: bounded text that every database takes."""
 
 import contextlib
 import json
 import re
 import traceback
-import unicodedata
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from types import CodeType, FunctionType, TracebackType
@@ -224,41 +223,6 @@ def _members(
         yield "".join(f"  {line}" for line in text.splitlines(keepends=True))
     if len(members) > len(shown):
         yield f"  … ({len(members) - len(shown):,} exceptions of the group cut) …\n"
-
-
-# Text from jobs, made safe for a terminal
-#
-# An error's message, a queue's name or an argument may hold whatever a dispatch put there:
-# escape sequences that move the cursor, set the window's title or paste into the shell, and
-# marks that turn the direction of writing.
-
-# Control characters, formats such as turns of direction, halves of surrogate pairs, and the
-# separators of lines and paragraphs.
-_UNSAFE = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
-
-
-def safe(text: object, encoding: str = "utf-8", *, lines: bool = False) -> str:
-    r"""Return the text with characters that a terminal would obey written out, such as \x1b.
-
-    `encoding`: that of the terminal; what it can't show is written out, too. `lines`: whether
-    line breaks and tabs stay as they are.
-    """
-    allowed = "\n\t" if lines else ""
-    text = str(text)
-    if lines:
-        text = text.replace("\r\n", "\n")
-    if not text.isprintable():
-        text = "".join(
-            char
-            if char in allowed or unicodedata.category(char) not in _UNSAFE
-            else _out(char)
-            for char in text
-        )
-    return text.encode(encoding, "backslashreplace").decode(encoding)
-
-
-def _out(char: str) -> str:
-    return char.encode("unicode_escape", "surrogatepass").decode("ascii")
 
 
 # Tracebacks without variables, for the log and for error trackers

@@ -15,7 +15,6 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.states import AWAITS_TURN, LIMITED
-from django_leasequeue.tasks.errors import safe
 from django_leasequeue.worker.log import (
     FAILED,
     WORDS,
@@ -23,6 +22,7 @@ from django_leasequeue.worker.log import (
     logger,
     plural,
     reaches_terminal,
+    safe,
 )
 from django_leasequeue.worker.options import WorkerOptions
 

@@ -8,6 +8,7 @@ import contextlib
 import inspect
 import logging
 import sys
+import unicodedata
 from collections.abc import Callable, MutableMapping
 from contextlib import ExitStack
 from functools import partial
@@ -40,7 +41,6 @@ from django_leasequeue.tasks.errors import (
     links_of,
     message_of,
     notes_of,
-    safe,
     set_traceback,
     step_at,
     step_of_name,
@@ -185,6 +185,9 @@ class _SafeLogger(logging.LoggerAdapter[logging.Logger]):
         return msg, kwargs
 
 
+# Control characters, formats such as turns of direction, halves of surrogate pairs, and the
+# separators of lines and paragraphs.
+_UNSAFE = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
 # Types of arguments that need no escaping.
 _NUMBERS = (int, float)
 # The levels at which outcomes are logged, if not INFO.
@@ -192,6 +195,33 @@ _LEVELS: dict[type, int] = {Failed: logging.ERROR, RetryLater: logging.WARNING}
 # The loggers to which Django writes what jobs and receivers of signals raise.
 _DJANGOS = ("django.tasks", "django.dispatch")
 logger = _SafeLogger(logging.getLogger("django_leasequeue.worker"))
+
+
+def safe(text: object, encoding: str = "utf-8", *, lines: bool = False) -> str:
+    r"""Return the text with characters that a terminal would obey written out, such as \x1b.
+
+    `encoding`: that of the terminal; what it can't show is written out, too. `lines`: whether
+    line breaks and tabs stay as they are.
+
+    An error's message, a queue's name or an argument may hold escape sequences that move the
+    cursor or paste into the shell, and marks that turn the direction of writing.
+    """
+    allowed = "\n\t" if lines else ""
+    text = str(text)
+    if lines:
+        text = text.replace("\r\n", "\n")
+    if not text.isprintable():
+        text = "".join(
+            char
+            if char in allowed or unicodedata.category(char) not in _UNSAFE
+            else _escaped(char)
+            for char in text
+        )
+    return text.encode(encoding, "backslashreplace").decode(encoding)
+
+
+def _escaped(char: str) -> str:
+    return char.encode("unicode_escape", "surrogatepass").decode("ascii")
 
 
 def make_safe(record: logging.LogRecord) -> bool:

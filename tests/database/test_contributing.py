@@ -16,7 +16,7 @@ from tests.tasks import add
 TEXT = (ROOT / "CONTRIBUTING.md").read_text()
 PACKAGE = f"{ROOT / 'django_leasequeue'}/"
 # Files of the package that one plain job enters, from its dispatch to its stored outcome.
-MOST = 60
+MOST = 55
 # On MySQL and MariaDB every claim goes through the admission of jobs with limits.
 MOST_ON_MYSQL = 63
 
@@ -37,7 +37,9 @@ def entered():
 
     def note(frame, event, _):
         file = frame.f_code.co_filename
-        if event == "call" and file.startswith(PACKAGE):
+        # Django reloads the package of migrations whenever it lists them.
+        is_function = frame.f_code.co_name != "<module>"
+        if event == "call" and is_function and file.startswith(PACKAGE):
             found[file.removeprefix(PACKAGE)].add(frame.f_code.co_qualname)
 
     run_one()  # what is only done once does not count

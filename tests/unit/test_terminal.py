@@ -11,7 +11,7 @@ import pytest
 from django.core.management.base import OutputWrapper
 
 from django_leasequeue.management.terminal import Screen, a_span, as_json
-from django_leasequeue.tasks.errors import safe
+from django_leasequeue.worker.log import safe
 
 # Clears the screen, sets the title, pastes into the shell, hides, turns the direction.
 EVIL = (

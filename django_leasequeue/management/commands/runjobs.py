@@ -23,7 +23,6 @@ from django_leasequeue.imports import StoppedBySignal
 from django_leasequeue.jobs.queues import tasks_own, unknown_queues
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.errors import safe
 from django_leasequeue.worker import log, threads
 from django_leasequeue.worker.child.runs import TooManyThreads
 from django_leasequeue.worker.database import (
@@ -38,7 +37,7 @@ from django_leasequeue.worker.drain import (
     drain_display,
     due_jobs,
 )
-from django_leasequeue.worker.log import logger
+from django_leasequeue.worker.log import logger, safe
 from django_leasequeue.worker.options import WorkerOptions, WrongOption
 from django_leasequeue.worker.run.connections import close_idle
 from django_leasequeue.worker.threads import handled, untraced
