@@ -5,7 +5,6 @@ import shlex
 import pytest
 from django.core.management import call_command
 
-from django_leasequeue.conf import conf
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Queue
 from tests import documents, tasks
@@ -15,15 +14,7 @@ from tests.processes import ROOT
 pytestmark = pytest.mark.django_db(transaction=True)
 
 TEXT = (ROOT / "docs/workers.md").read_text()
-SETTINGS, PAUSE, RUN = documents.blocks("python", TEXT)
-
-
-def test_settings(settings):
-    exec(SETTINGS, found := {})
-    settings.LEASEQUEUE = found["LEASEQUEUE"]
-    assert conf.problems() == []
-    assert conf.lease("video") == 3600
-    assert conf.lease("mail") == 300
+PAUSE, RUN = documents.blocks("python", TEXT)
 
 
 def test_order():
