@@ -141,6 +141,9 @@ def test_options_of_a_command(name):
     command = load_command_class("django_leasequeue", name)
     mine = own_options(command.create_parser("manage.py", name))
     text = section(page("commands"), name)
+    of_all = page("commands").partition("\n## ")[0]
+    assert "Every command takes `--database ALIAS`." in of_all
+    del mine["--database"]
     rows = documents.table("option | default", text)
     assert sorted(plain(row[0]).split()[0] for row in rows) == sorted(mine)
     for option, default, _ in rows:
@@ -151,8 +154,8 @@ def test_options_of_a_command(name):
             assert action.default == "*"
         elif default in SETTINGS:
             assert default == action.dest.upper()
-    codes = [row[0] for row in documents.table("exit code", text)]
-    assert codes[:3] == ["0", "1", "2"]
+    codes = documents.table("exit code", text) or documents.table("exit code", of_all)
+    assert [row[0] for row in codes[:3]] == ["0", "1", "2"]
 
 
 def test_resumequeue_has_the_options_of_pausequeue_but_one():
