@@ -13,7 +13,7 @@ from tests.processes import ROOT
 
 TEXT = (ROOT / "docs/databases.md").read_text()
 SQLITE, POOL, ROUTER = documents.blocks("python", TEXT)
-_, ON_COMMIT = documents.blocks("python", (ROOT / "docs/transactions.md").read_text())
+ON_COMMIT = documents.blocks("python", (ROOT / "docs/transactions.md").read_text())[1]
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

@@ -179,15 +179,13 @@ def test_the_table(state, dispatch):
 
 
 def test_the_docs_have_the_table():
-    """docs/dedup.md, cell by cell."""
-    shown = {
-        row[0].strip("`").replace("nothing", ""): tuple(row[1:])
-        for row in documents.table("asked", documents.DEDUP)
-    }
-    assert shown == {
-        asked: tuple(": ".join(filter(None, cell)) for cell in cells)
-        for asked, cells in ANSWERS.items()
-    }
+    """The table of docs/dedup.md, with its rule for combined options, gives every outcome."""
+    rows = documents.table("option | pending", documents.DEDUP)
+    for asked, cells in ANSWERS.items():
+        applying = [row[1:] for row in rows if row[0].strip("`") in asked.split()]
+        for status, (outcome, _) in enumerate(cells):
+            done = [row[status] for row in applying if row[status] != "skipped"]
+            assert [*done, "skipped"][0] == outcome, (asked, status)
 
 
 def dedup_id(how, asked):

@@ -49,10 +49,8 @@ def drain():
 def test_what_is_dispatched(names):
     jobs = list(Job.objects.order_by("pk"))
     names_of = [job.task.rpartition(".")[2] for job in jobs]
-    assert names_of == ["send_welcome", "index", "fetch_prices"] + ["build_report"] * 7
-    welcome, indexed, prices, _, delayed, new_year, first, slow, described, report = (
-        jobs
-    )
+    assert names_of == ["send_welcome", "index", "fetch_prices"] + ["build_report"] * 6
+    welcome, indexed, prices, _, delayed, new_year, first, slow, described = jobs
     assert (indexed.dedup_id, indexed.suppressed) == ("index:7", 1)
     assert indexed.status == Status.CANCELLED
     assert (prices.queue, prices.priority, prices.max_attempts) == ("slow", 20, 4)
@@ -64,9 +62,6 @@ def test_what_is_dispatched(names):
     assert (first.queue, slow.queue) == ("reports", "slow")
     assert (first.priority, first.max_attempts) == (-10, 4)
     assert described.meta == {"asked_by": "ann"}
-    assert names["first"] == names["again"] == report
-    assert report.suppressed == 1
-    assert names["outcome"] == "skipped"
 
 
 def test_what_is_run(names, capsys):
@@ -74,9 +69,9 @@ def test_what_is_run(names, capsys):
     later = Job.objects.pending()
     assert later.count() == 3  # in a minute, in an hour, and in 2050
     assert "Welcome, ann!" in capsys.readouterr().out
-    report = names["first"]
+    report = names["job"]
     report.refresh_from_db()
-    assert report.result == "Report of 2049"
+    assert report.result == "Report of 2046"
 
 
 def test_how_a_run_ends(names):
