@@ -115,7 +115,7 @@ class BrokenJSON(str):
 
 
 def _refuse(name: str) -> None:
-    raise ValueError(f"{name} is no JSON.")
+    raise ValueError(f"{name} is not valid JSON.")
 
 
 # Python's own would take NaN and Infinity, which get_prep_value then could not write back.

@@ -226,7 +226,7 @@ class Listener:
             self._driver = self._connection.connection
             # Before anything is set on a session that a pooler may give to other clients.
             if not is_own_session(self._connection, pid):
-                raise SharedSession("a pooler stands before the server")
+                raise SharedSession("the connection goes through a pooler")
             # A worker that is stopped or cut off must not be told for ever.
             cursor.execute(
                 "SELECT SET_CONFIG('idle_session_timeout', %s, FALSE),"

@@ -85,7 +85,7 @@ class Action(NamedTuple):
 _LOCKED = "somebody has them locked, or their dedup id; try again"
 _OTHERS = {
     "busy": Told(_LOCKED, key="locked"),
-    "gone": Told("there are no such jobs, or none that the filters leave"),
+    "gone": Told("they do not exist or do not match the filters"),
 }
 
 CANCEL = Action(
@@ -93,7 +93,7 @@ CANCEL = Action(
     "cancel",
     {
         "cancelled": Told("Cancelled", "Cancelled."),
-        "requested": Told("Asked to stop, since they run", "Asked to stop."),
+        "requested": Told("Running, and asked to stop", "Asked to stop."),
         "unchanged": Told("they had ended", key="ended"),
         **_OTHERS,
     },
@@ -138,7 +138,7 @@ RELEASE = Action(
             "Taken from their workers, to run again", "Taken from its worker."
         ),
         "cancelled": Told("Cancelled", "Taken from its worker and cancelled."),
-        "not_running": Told("they did not run"),
+        "not_running": Told("they were not running"),
         **_OTHERS,
     },
 )
@@ -148,7 +148,7 @@ DELETE = Action(
     {
         "removed": Told("Deleted", "Deleted."),
         "running": Told("they run"),
-        "in_window": Told("their dedup windows last"),
+        "in_window": Told("their dedup windows are open"),
         **_OTHERS,
         "busy": Told(
             "they are locked, or followers or rows of other models need them; try again",

@@ -330,7 +330,7 @@ def _shown(value: Any) -> Any:
     if isinstance(value, datetime):
         return local_time(value)
     if isinstance(value, BrokenJSON):
-        return f"This is no JSON: {value}"
+        return f"This is not valid JSON: {value}"
     if isinstance(value, list | dict):
         line = json.dumps(value, ensure_ascii=False)
         if len(line) <= _LONGEST_LINE:

@@ -230,7 +230,7 @@ class TaskOptions:
         parameters = list(signature.parameters.values())
         if not parameters:
             raise TypeError(
-                f"Task {self.name!r} takes_context but has no parameter for it."
+                f"Task {self.name!r} has takes_context=True, but no parameter for it."
             )
         return signature.replace(parameters=parameters[1:])
 
@@ -342,8 +342,8 @@ def check_priority(value: int) -> int:
         raise TypeError(f"priority must be an int, not {type(value).__name__}.")
     if not LOWEST_PRIORITY <= value <= HIGHEST_PRIORITY:
         raise ValueError(
-            f"priority must lie between {LOWEST_PRIORITY} and {HIGHEST_PRIORITY}, larger "
-            f"first; {value} does not."
+            f"priority must lie between {LOWEST_PRIORITY} and {HIGHEST_PRIORITY}, "
+            f"not {value}."
         )
     return value
 

@@ -335,7 +335,7 @@ def test_176_retry_tells_of_each_kind(jobs):
         "To run again: 1 job.",
         f"Not changed, another job has their dedup id by now: {lost.pk}.",
         f"Not changed, they wait or run: {waiting.pk}, {running.pk}.",
-        "Not changed, there are no such jobs, or none that the filters leave: 999999.",
+        "Not changed, they do not exist or do not match the filters: 999999.",
     ]
     assert said.err == "4 jobs were not changed.\n"
     after = table()
@@ -361,7 +361,7 @@ def test_cancel_tells_of_each_kind(jobs):
     assert said.code == 1
     assert said.lines == [
         "Cancelled: 1 job.",
-        "Asked to stop, since they run: 1 job.",
+        "Running, and asked to stop: 1 job.",
         f"Not changed, they had ended: {done.pk}.",
     ]
     assert row(waiting)["status"] == Status.CANCELLED
@@ -377,7 +377,7 @@ def test_run_now_tells_of_each_kind(jobs):
         "Due now: 1 job.",
         f"Not changed, they were already due: {due.pk}.",
         f"Not changed, they run or have ended: {running.pk}.",
-        "Not changed, there are no such jobs, or none that the filters leave: 999999, "
+        "Not changed, they do not exist or do not match the filters: 999999, "
         f"{10**30}.",
     ]
     assert set(Job.objects.due()) == {delayed, due}
@@ -484,7 +484,7 @@ def test_delete_tells_of_each_kind(jobs):
     assert said.code == 1
     assert said.lines == [
         "Deleted: 3 jobs.",
-        f"Not changed, their dedup windows last: {kept.pk}.",
+        f"Not changed, their dedup windows are open: {kept.pk}.",
     ]
     assert set(table()) == {waiting.pk, running.pk, kept.pk}
     said = jobs("delete", waiting.pk, running.pk, ended[0].pk, "--yes")
@@ -492,7 +492,7 @@ def test_delete_tells_of_each_kind(jobs):
     assert said.lines == [
         "Deleted: 1 job.",
         f"Not changed, they run: {running.pk}.",
-        f"Not changed, there are no such jobs, or none that the filters leave: {ended[0].pk}.",
+        f"Not changed, they do not exist or do not match the filters: {ended[0].pk}.",
     ]
     assert row(running)["status"] == Status.RUNNING
 

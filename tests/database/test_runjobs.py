@@ -196,7 +196,7 @@ def test_unknown_queues_are_told_once(settings, caplog):
             skip_checks=False,
         )
     [line] = [r.getMessage() for r in caplog.records if "Misspelt" in r.getMessage()]
-    assert "hold no job: 'defualt', 'mial'." in line
+    assert "no task or job uses: 'defualt', 'mial'." in line
     assert "'default'" in line
     assert "'mail'" in line
 

@@ -149,7 +149,7 @@ def test_what_is_not_small_json_is_told_once_it_has_run(value, why):
 
 def test_a_recorded_result_that_is_broken():
     one = context(Store(a=BrokenJSON("{")), claims=2)
-    with pytest.raises(ValueError, match="step 'a' is no JSON"):
+    with pytest.raises(ValueError, match="step 'a' is not JSON"):
         one.step("a", pytest.fail)
 
 

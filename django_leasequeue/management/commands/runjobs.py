@@ -413,7 +413,7 @@ def warn_of_unknown_queues(options: WorkerOptions) -> None:
             "setting."
         )
     logger.warning(
-        "Of --queues, these are no task's and hold no job: %s. Misspelt? The tasks' own "
+        "--queues names queues that no task or job uses: %s. Misspelt? The tasks' own "
         "queues are %s.",
         names,
         tasks_own(),

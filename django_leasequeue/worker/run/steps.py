@@ -277,7 +277,7 @@ class Steps:
             return None
         result = yield from self._ask(lambda: self._store.result(self._job, name))
         if isinstance(result, BrokenJSON):
-            raise ValueError(f"The recorded result of step {name!r} is no JSON.")
+            raise ValueError(f"The recorded result of step {name!r} is not JSON.")
         return _Found(result)
 
     def _end(self, name: str, value: Any, seconds: float) -> Waiting:
