@@ -90,7 +90,7 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
             options["args"] = args
         if kwargs is not None:
             options["kwargs"] = kwargs
-        columns = replace(when, **options).columns(registry.resolve(task).name)
+        columns = replace(when, **options).columns(registry.name_of(task))
         scheduled.check(Schedule(name=name, **columns), rows.db)
         if name in _declared_here():
             raise _declared_error(name)

@@ -123,6 +123,22 @@ def resolve(task: Any) -> TaskOptions:
     return options
 
 
+def name_of(task: Any) -> str:
+    """Return the name of a task, for a row that stores none of its options.
+
+    Raises what resolve() raises, and TypeError if using() has changed a task of Django's.
+    """
+    options = resolve(task)
+    known = _tasks.get(options.name, options)
+    for name in ("queue", "priority", "max_attempts", "dedup"):
+        if options.adapter and getattr(options, name) != getattr(known, name):
+            raise TypeError(
+                f"using() has changed the {name} of {options.name!r}. Pass the task itself, and "
+                f"{name}= as a keyword argument."
+            )
+    return options.name
+
+
 def _named(name: str) -> TaskOptions:
     try:
         return get(name)

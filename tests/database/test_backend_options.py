@@ -17,7 +17,7 @@ from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django_leasequeue import Dedup, JobSpec, Rate, every
 from django_leasequeue.backend import LeaseTask
 from django_leasequeue.exceptions import DedupConflict, UnknownTask
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import run_jobs
 from tests import django_tasks as tasks
@@ -319,6 +319,16 @@ def test_dispatch_of_what_using_returns():
     assert (other.priority, other.queue) == (0, "default")
     with pytest.raises(TypeError, match="run_at"):
         Job.objects.dispatch(tasks.answer.using(run_after=other.created_at))
+
+
+@pytest.mark.parametrize(
+    "given", [{"priority": 3}, {"queue_name": "x"}, {"max_attempts": 2}, {"dedup": "d"}]
+)
+def test_a_schedule_does_not_drop_the_options_of_using(given):
+    with pytest.raises(TypeError, match="Pass the task itself"):
+        Schedule.objects.put("s", tasks.answer.using(**given), every(hours=1))
+    assert not Schedule.objects.exists()
+    assert Schedule.objects.put("s", tasks.answer, every(hours=1)).state == "active"
 
 
 def test_results_of_the_packages_own_tasks():
