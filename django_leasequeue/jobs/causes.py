@@ -4,7 +4,6 @@ A Cause has a kind for programs, a sentence for people, and data. why.py puts th
 Nothing here locks a row.
 """
 
-import contextlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -17,7 +16,6 @@ from django.utils.translation import ngettext
 
 from django_leasequeue import db
 from django_leasequeue.clock import local_time, with_isoformat
-from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import changes
 from django_leasequeue.jobs.queues import takes
@@ -46,6 +44,7 @@ class Kind(StrEnum):
     # It runs, or its lease is past
     RUNNING = "running"
     CANCEL_REQUESTED = "cancel_requested"
+    TIME_LIMIT = "time_limit"
     LEASE_PAST = "lease_past"
     # It has to start in time
     EXPIRES = "expires"
@@ -302,10 +301,5 @@ def has(tasks: Any, names: Iterable[str]) -> bool:
 
 
 def _main_name(task: str) -> str:
-    # A module of the project may raise anything here; the answer is about the workers' code.
-    with contextlib.suppress(Exception):
-        registry.autodiscover()
-    try:
-        return registry.get(task).name
-    except UnknownTask:
-        return task
+    known = registry.find(task)
+    return task if known is None else known.name

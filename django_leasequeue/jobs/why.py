@@ -34,6 +34,7 @@ from django_leasequeue.states import (
     LIMITED,
     Status,
 )
+from django_leasequeue.tasks import registry
 
 # Jobs ahead of a job that are counted; where there are more, the answer says only that.
 MOST = 1000
@@ -384,7 +385,11 @@ def causes_of_running(seen: JobView) -> list[Cause]:
                 "%(worker)s has it on a lease until %(until)s, but has not been seen for a "
                 "minute. Unless it renews the lease, another worker runs the job after that."
             )
-        return [Cause(Kind.RUNNING, held % words, data), *_cancel_requested(seen)]
+        return [
+            Cause(Kind.RUNNING, held % words, data),
+            *_cancel_requested(seen),
+            *_time_limit(row),
+        ]
     past = _(
         "The lease of %(worker)s ended at %(until)s without a renewal. The next worker that looks "
         "for jobs recovers this one."
@@ -394,6 +399,18 @@ def causes_of_running(seen: JobView) -> list[Cause]:
         *_cancel_requested(seen),
         *causes_of_no_worker(seen),
     ]
+
+
+def _time_limit(row: dict[str, Any]) -> list[Cause]:
+    """Return the run's time limit by this process's code and settings, if it has one."""
+    task, seconds = registry.find(row["task"]), row["timeout"]
+    if task is not None:
+        seconds = task.timeout_in(row["queue"], seconds)
+    if not seconds:
+        return []
+    sentence = _("Its run has a time limit of %(seconds)s s.")
+    words = {"seconds": f"{seconds:.12g}"}
+    return [Cause(Kind.TIME_LIMIT, sentence % words, {"seconds": seconds})]
 
 
 def _cancel_requested(seen: JobView) -> list[Cause]:

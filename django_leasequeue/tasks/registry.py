@@ -170,6 +170,15 @@ def get(name: str) -> TaskOptions:
         raise UnknownTask(name) from None
 
 
+def find(name: str) -> TaskOptions | None:
+    """Return the task that a job's row names; None if this process can't import it."""
+    if name not in _tasks:
+        # A module of the project may raise anything here.
+        with contextlib.suppress(Exception):
+            autodiscover()
+    return _tasks.get(name)
+
+
 def names() -> list[str]:
     """Return the names of all registered tasks, without aliases, in order."""
     return sorted({options.name for options in _tasks.values()})

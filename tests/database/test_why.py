@@ -171,6 +171,19 @@ def test_running_and_asked_to_stop(worker):
     assert asked.data == {"at": job.cancel_requested_at}
 
 
+@pytest.mark.parametrize(
+    ("task", "of_job", "seconds"),
+    [(ADD, None, 90), (ADD, 1.5, 1.5), (ADD, 0, None), ("x", 5, 5), ("x", None, None)],
+)
+def test_running_with_a_time_limit(settings, task, of_job, seconds):
+    """Of a task that is not known here, only the dispatch's limit is certain."""
+    settings.LEASEQUEUE = {"TIMEOUT": 90}
+    _, *others = causes(JobFactory(leased=True, task=task, timeout=of_job))
+    sentence = f"Its run has a time limit of {seconds} s."
+    limit = Cause(Kind.TIME_LIMIT, sentence, {"seconds": seconds})
+    assert others == ([limit] if seconds else [])
+
+
 def test_lease_past(worker):
     """With who could recover it: here one worker, then none."""
     job = JobFactory(expired=True)
