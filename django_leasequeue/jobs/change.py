@@ -38,6 +38,7 @@ from django_leasequeue.tasks.job_spec import (
     JobSpec,
     PreparedJob,
     prepare_job,
+    sqlite_problem,
     when_due,
 )
 from django_leasequeue.tasks.options import check_priority
@@ -123,11 +124,16 @@ class Wanted:
             )
 
     def check_tasks(self, rows: QuerySet[Any], ids: Iterable[int]) -> None:
-        """Raise unless new arguments fit the tasks of those of these jobs that are pending."""
-        for some in batches(ids) if self.has_arguments else ():
+        """Raise unless new arguments and queue fit the tasks of the pending jobs among these."""
+        # Only SQLite has a rule for the time limit that a job inherits from its queue.
+        queue = None if db.has_row_locks(rows) else self._columns.get("queue")
+        for some in batches(ids) if self.has_arguments or queue else ():
             pending = db.with_ids(rows, some, status=Status.PENDING).order_by()
-            for task in pending.values_list("task", flat=True).distinct():
-                self._dispatch_of(task)
+            for task, timeout in pending.values_list("task", "timeout").distinct():
+                if self.has_arguments:
+                    self._dispatch_of(task)
+                if queue:
+                    _check_move_on_sqlite(task, queue, timeout)
 
     def columns_for(self, job: Any) -> dict[str, Any]:
         """Return the columns that change in this row; none if it is so already."""
@@ -180,12 +186,24 @@ class Wanted:
         anew = defaultdict(list)
         for old, new in zip(before, after, strict=True):
             anew[old.line].append(new)
-        return [new for old in limits_of(job) for new in anew.get(old.line, [old])]
+        # Where the key stays, so does the job's limit: its dispatch may have given another one.
+        return [
+            old if new.line == old.line else new
+            for old in limits_of(job)
+            for new in anew.get(old.line, [old])
+        ]
 
     def _dispatch_of(self, task: str) -> PreparedJob:
         if task not in self._dispatches:
             self._dispatches[task] = prepare_job(JobSpec(task, *self._arguments))
         return self._dispatches[task]
+
+
+def _check_move_on_sqlite(name: str, queue: str, timeout: float | None) -> None:
+    """Raise ValueError if an atomic task could run there for longer than a lease lasts."""
+    task = registry.find(name)
+    if task and task.atomic and (problem := sqlite_problem(task, queue, timeout)):
+        raise ValueError(problem)
 
 
 def _dedup_columns(dedup: Dedup | None, now: datetime) -> dict[str, Any]:

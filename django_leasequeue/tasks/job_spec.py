@@ -245,7 +245,7 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         dispatched_by=current_origin(),
         timeout=timeout,
         expires=None if expires is None else when_expired(expires, run_at or delay),
-        sqlite_problem=_sqlite_problem(task, queue, timeout) if task.atomic else None,
+        sqlite_problem=sqlite_problem(task, queue, timeout) if task.atomic else None,
     )
 
 
@@ -493,7 +493,7 @@ def when_expired(
     return within
 
 
-def _sqlite_problem(task: TaskOptions, queue: str, of_job: float | None) -> str | None:
+def sqlite_problem(task: TaskOptions, queue: str, of_job: float | None) -> str | None:
     """Return the problem if a dispatch lets an atomic task run for longer than a lease lasts."""
     timeout = task.timeout_in(queue, of_job)
     if timeout == task.timeout_in(task.queue):

@@ -295,6 +295,15 @@ def test_new_arguments_make_new_keys(verb):
     assert started() == [job.pk]
 
 
+def test_new_arguments_do_not_loosen_a_limit_whose_key_stays():
+    rate = Rate("api:{customer}", 100, per=HOUR)
+    with temporary_task(lambda customer, page: None, name="call", rate=rate) as call:
+        slow = call.using(rate=Rate("api:7", 1, per=HOUR))
+        made = [slow.dispatch(7, page).job.pk for page in (1, 2)]
+        assert jobs(made).change(args=[7, 3]).changed == set(made)
+    assert started() == made[:1]
+
+
 def test_after_a_group():
     dispatch(1, [], group="g")
     made = dispatch(2, after_group="g")

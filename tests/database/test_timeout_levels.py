@@ -72,3 +72,15 @@ def test_an_atomic_task_needs_a_limit_on_sqlite(settings, given):
             task.using(**given).dispatch()
         with pytest.raises(ValueError, match="timeout below 270"):
             Job.objects.dispatch_many([task.using(**given).spec()])
+
+
+def test_a_move_does_not_take_the_limit_from_an_atomic_task_on_sqlite(settings):
+    settings.LEASEQUEUE = {"QUEUES": {"default": {"TIMEOUT": 60}}}
+    with temporary_task(tell_limit, takes_context=True, atomic=True) as task:
+        inherits, own = task.dispatch().job, task.using(timeout=9).dispatch().job
+        if connection.vendor == "sqlite":
+            with pytest.raises(ValueError, match="timeout below 270"):
+                Job.objects.all().change(queue="q")
+            assert not Job.objects.filter(queue="q").exists()
+            inherits.cancel()
+        assert own.pk in Job.objects.all().change(queue="q").changed
