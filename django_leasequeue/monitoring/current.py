@@ -114,6 +114,7 @@ class Figures(AsDict):
       able to start.
     - `stranded`: the number of running jobs held by each worker that is silent or lets its
       leases expire.
+    - `held_back`: omitted queues that are paused or have blocked jobs, up to MOST_QUEUES of each.
     - `takes_writes`: False if the database is read-only, so that no job can be claimed.
     """
 
@@ -129,6 +130,7 @@ class Figures(AsDict):
     oldest_ready: dict[str, float] = field(default_factory=dict)
     need_workers: tuple[str, ...] = ()
     stranded: dict[str, int] = field(default_factory=dict)
+    held_back: list[QueueFigures] = field(default_factory=list)
 
     @property
     def failed(self) -> int:
@@ -144,7 +146,7 @@ class Figures(AsDict):
         """Return a JSON-serializable dict."""
         values = AsDict.as_dict(self)
         del values["oldest_ready"]  # each queue has its own
-        del values["need_workers"]  # for the health check only
+        del values["need_workers"], values["held_back"]  # for the health check only
         return values
 
 
@@ -183,6 +185,7 @@ def figures(
         oldest_ready=looked.oldest_ready,
         need_workers=looked.need_workers,
         stranded=dict(stranded),
+        held_back=looked.held_back,
     )
 
 
@@ -195,7 +198,7 @@ _INDEXES = {False: "leasequeue_claim", True: "leasequeue_limited"}
 class Looked(NamedTuple):
     """The queues that queues() found. `more`: how many others there are.
 
-    `oldest_ready`, `need_workers`: as in Figures.
+    `oldest_ready`, `need_workers`, `held_back`: as in Figures.
     `running`: `queue`, `worker` and `lease_past` of their running jobs.
     """
 
@@ -204,6 +207,7 @@ class Looked(NamedTuple):
     oldest_ready: dict[str, float]
     need_workers: tuple[str, ...]
     running: list[Any]
+    held_back: list[QueueFigures]
 
 
 def queues(
@@ -235,7 +239,13 @@ def queues(
         if row.name in oldest and row.resumed_at is not None:
             resumed_for = max(0.0, (row.now - row.resumed_at).total_seconds())
             oldest[row.name] = min(oldest[row.name], resumed_for)
-    listed = set(chosen)
+    omitted = names.difference(chosen)
+    most_blocked = [name for name, _ in blocked.most_common() if name in omitted]
+    held_back = {
+        *most_blocked[:MOST_QUEUES],
+        *sorted(omitted & {*paused})[:MOST_QUEUES],
+    }
+    listed = held_back.union(chosen)
     ready = _ready(rows, [lane for lane in due if lane.queue in listed])
     waiting = _waiting(rows, listed, limited=False)
     # Paused queues have no lanes that would tell whether they have limited jobs.
@@ -264,11 +274,16 @@ def queues(
             ),
             **_pause_of(paused.get(name)),
         )
-        for name in chosen
+        for name in sorted(listed)
     ]
     held = [job for job in held if job.queue in names]
     return Looked(
-        found, len(names) - len(found), oldest, tuple(sorted(need_workers)), held
+        queues=found[: len(chosen)],
+        more=len(omitted),
+        oldest_ready=oldest,
+        need_workers=tuple(sorted(need_workers)),
+        running=held,
+        held_back=found[len(chosen) :],
     )
 
 

@@ -280,7 +280,7 @@ def _no_worker(found: Figures, limits: Limits) -> Iterator[Problem]:
 
 
 def _paused(found: Figures, limits: Limits) -> Iterator[Problem]:
-    for queue in found.queues:
+    for queue in (*found.queues, *found.held_back):
         count = queue.waiting + queue.blocked
         if queue.paused and count >= MANY_PAUSED:
             sentence = _("Queue %(queue)r is paused, and %(count)s jobs wait in it.")
@@ -290,7 +290,7 @@ def _paused(found: Figures, limits: Limits) -> Iterator[Problem]:
 
 
 def _blocked(found: Figures, limits: Limits) -> Iterator[Problem]:
-    for queue in found.queues:
+    for queue in (*found.queues, *found.held_back):
         if not queue.paused and queue.blocked >= MANY_BLOCKED:
             sentence = _(
                 "Queue %(queue)r: %(count)s jobs are blocked by a concurrency key, a rate "

@@ -166,6 +166,22 @@ def test_warnings_fail_no_probe(monkeypatch):
     assert problems() == []
 
 
+def test_queues_that_the_figures_omit_get_warnings(monkeypatch):
+    limit_figures(monkeypatch, MOST_QUEUES=1, MANY_PAUSED=2, MANY_BLOCKED=2)
+    make_worker()
+    JobFactory(queue="a")
+    JobFactory(queue="b", blocked=1, concurrency_key="k")
+    JobFactory.create_batch(2, queue="c", blocked=1, concurrency_key="k")
+    JobFactory.create_batch(2, queue="held")
+    Queue.objects.pause("held")
+    assert warnings() == {
+        "paused": {"queue": "held", "count": 2},
+        "blocked": {"queue": "c", "count": 2},
+    }
+    found = figures("default")
+    assert ([one.name for one in found.queues], found.more_queues) == (["a"], 3)
+
+
 def test_no_worker_takes_a_queue():
     JobFactory(queue="mail")
     JobFactory(queue="later", scheduled=True)
