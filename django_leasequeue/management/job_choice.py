@@ -7,7 +7,7 @@ import contextlib
 from argparse import ArgumentParser, ArgumentTypeError
 from collections.abc import Iterable
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -80,6 +80,7 @@ def chosen(console: Console, statuses: list[str] | None = None) -> QuerySet[Job]
         jobs = jobs.filter(created_at__lt=db.DatabaseNow(-arguments["older_than"]))
     for name, lookup in (("since", "gte"), ("until", "lt")):
         if (at := arguments[name]) is not None:
+            at = db.DatabaseNow(-at) if isinstance(at, timedelta) else at
             ended = Q(**{f"finished_at__{lookup}": at})
             if not statuses or not FINAL.issuperset(statuses):
                 ended |= Q(finished_at=None, **{f"created_at__{lookup}": at})
@@ -160,14 +161,14 @@ def add_filters(parser: ArgumentParser, *, limit: int) -> None:
     )
     parser.add_argument(
         "--since",
-        type=_a_time,
+        type=a_time,
         metavar="TIME",
         help="Only jobs that finished at or after this time; unfinished jobs count by their "
         "dispatch time. Examples: 2049-07-01T08:00, midnight, or 2h for two hours ago.",
     )
     parser.add_argument(
         "--until",
-        type=_a_time,
+        type=a_time,
         metavar="TIME",
         help="Like --since, but only jobs before this time.",
     )
@@ -180,14 +181,15 @@ def add_filters(parser: ArgumentParser, *, limit: int) -> None:
     )
 
 
-def _a_time(text: str) -> datetime | db.DatabaseNow:
+def a_time(text: str) -> datetime | timedelta:
+    """Return an instant, or how long ago it is by the database's clock; for argparse's `type`."""
     if text == "midnight":
         now = datetime.now(timezone.get_current_timezone())
         return now.replace(hour=0, minute=0, second=0, microsecond=0)
     with contextlib.suppress(ArgumentTypeError):
         return an_instant(text)
     with contextlib.suppress(ArgumentTypeError):
-        return db.DatabaseNow(-a_span(text))
+        return timedelta(seconds=a_span(text))
     raise ArgumentTypeError(
         f"{text!r} is not a valid time; write 2049-07-01T08:00, midnight, or 2h for two hours "
         "ago."

@@ -7,11 +7,12 @@ returns a sentence if it could not be given, which ends the command with 1.
 import json
 from argparse import ArgumentParser
 from collections import Counter
-from datetime import datetime
+from dataclasses import replace
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
-from django_leasequeue import history
+from django_leasequeue import db, history
 from django_leasequeue.clock import local_time, span
 from django_leasequeue.dedup import expired
 from django_leasequeue.fields import NOW, BrokenJSON
@@ -19,9 +20,10 @@ from django_leasequeue.history import Event
 from django_leasequeue.jobs import dependencies, groups
 from django_leasequeue.jobs.actions import batches
 from django_leasequeue.jobs.causes import Kind, in_short, last_error
-from django_leasequeue.jobs.search import Search, state_of
+from django_leasequeue.jobs.search import Search, State, state_of
 from django_leasequeue.management.job_choice import (
     Console,
+    a_time,
     add_common,
     add_filters,
     chosen,
@@ -30,7 +32,7 @@ from django_leasequeue.management.job_choice import (
     wrong,
 )
 from django_leasequeue.management.terminal import a_span
-from django_leasequeue.models import Job, Step, Worker
+from django_leasequeue.models import Job, Queue, Step, Worker
 from django_leasequeue.monitoring import (
     MOST_COUNTED,
     QueueFigures,
@@ -38,7 +40,8 @@ from django_leasequeue.monitoring import (
     figures,
     workers,
 )
-from django_leasequeue.states import FINAL, Status
+from django_leasequeue.monitoring.trends import failures_between
+from django_leasequeue.states import AWAITS_SLOT, FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.log import plural
 
@@ -60,6 +63,16 @@ _COLUMNS = (
     "last_attempted_at",
     "finished_at",
     "worker",
+)
+# What is read only to say when a job became as it is, and for its note.
+_OTHERS = (
+    "now",
+    "expires_at",
+    "has_expired",
+    "blocked",
+    "unblocked_at",
+    "concurrency_key",
+    "cancel_requested_at",
 )
 
 
@@ -125,8 +138,7 @@ def list_jobs(console: Console) -> str | None:
 def _listed(console: Console, count: int) -> list[dict[str, Any]]:
     """Return the newest rows that the filters and the search leave."""
     jobs = chosen(console)
-    others = ("now", "expires_at", "has_expired", "blocked", "cancel_requested_at")
-    rows = with_now(jobs).annotate(has_expired=expired()).values(*_COLUMNS, *others)
+    rows = with_now(jobs).annotate(has_expired=expired()).values(*_COLUMNS, *_OTHERS)
     found: list[dict[str, Any]] = []
     if text := console.arguments["search"]:
         for ids in batches(Search(text, in_arguments=True).newest(jobs, count)):
@@ -140,11 +152,17 @@ def _listed(console: Console, count: int) -> list[dict[str, Any]]:
 
 
 def _notes(console: Console, rows: list[dict[str, Any]]) -> dict[int, str]:
-    """Return by id a pending job's state, a failed job's error, and a running job's worker."""
-    notes = {row["id"]: row["state"] for row in rows if row["state"]}
-    for ids in batches(row["id"] for row in rows if row["status"] == Status.FAILED):
+    """Return by id what a pending job waits for, a job's error, and a running job's worker."""
+    notes = _waits(console, [row for row in rows if row["state"]])
+    with_error = (
+        row["id"]
+        for row in rows
+        if row["status"] == Status.FAILED or row["state"] == State.RETRYING
+    )
+    for ids in batches(with_error):
         for pk, errors in console.jobs.filter(pk__in=ids).values_list("pk", "errors"):
-            notes[pk] = in_short(last_error(errors))
+            parts = (notes.get(pk), in_short(last_error(errors)))
+            notes[pk] = "; ".join(filter(None, parts))
     running = [row for row in rows if row["status"] == Status.RUNNING]
     names = Worker.objects.using(console.database).live().values_list("name", flat=True)
     live = set(names) if running else set()
@@ -152,6 +170,21 @@ def _notes(console: Console, rows: list[dict[str, Any]]) -> dict[int, str]:
         seen = "alive" if row["worker"] in live else "not seen for a minute"
         asked = ", cancel requested" if row["cancel_requested_at"] else ""
         notes[row["id"]] = f"{row['worker']} ({seen}){asked}"
+    return notes
+
+
+def _waits(console: Console, pending: list[dict[str, Any]]) -> dict[int, str]:
+    """Return by id each job's state, the key that blocks it, and whether its queue is paused."""
+    names = (
+        Queue.objects.using(console.database).paused().values_list("name", flat=True)
+    )
+    paused = set(names) if pending else set()
+    notes = {}
+    for row in pending:
+        note = row["state"]
+        if row["blocked"] == AWAITS_SLOT:
+            note += f" by key {row['concurrency_key']}"
+        notes[row["id"]] = f"{note}, queue paused" if row["queue"] in paused else note
     return notes
 
 
@@ -177,6 +210,10 @@ def _when(row: dict[str, Any]) -> str:
         return f"for {_ago(row, 'last_attempted_at')}"
     if row["run_at"] > row["now"]:
         return f"in {span((row['run_at'] - row['now']).total_seconds())}"
+    was_blocked = (row["unblocked_at"] or row["run_at"]) > row["run_at"]
+    if was_blocked and row["state"] == State.READY:
+        # Time spent blocked is no wait for a worker.
+        return f"ready for {_ago(row, 'unblocked_at')}"
     return f"due for {_ago(row, 'run_at')}"
 
 
@@ -214,7 +251,7 @@ def show_group(console: Console) -> str | None:
         count = len(group.followers)
         cut = f" (the first {count})" if count == groups.MOST_FOLLOWERS else ""
         console.screen.text(f"Followed by{cut}:")
-        console.screen.table(titles, group.followers, {"task"})
+        console.screen.records(titles, group.followers)
     return None
 
 
@@ -349,7 +386,9 @@ def _print_errors(console: Console, errors: Any) -> None:
         name, message = entry.get("exception_class"), entry.get("message")
         console.screen.text(f"{name}: {message}", lines=True)
         rest = [
-            f"{key}: {value}" for key, value in entry.items() if key not in own_lines
+            f"{key}: {value if (at := history.instant(value)) is None else local_time(at)}"
+            for key, value in entry.items()
+            if key not in own_lines
         ]
         console.screen.text(" · ".join(rest))
         if entry.get("traceback"):
@@ -366,12 +405,26 @@ STATS_HELP = (
 
 def add_stats_arguments(parser: ArgumentParser) -> None:
     """Add the verb's options."""
-    parser.add_argument(
+    start = parser.add_mutually_exclusive_group()
+    start.add_argument(
         "--window",
         type=a_span,
         default=3600.0,
         metavar="SPAN",
-        help="How far back failures are counted. Default: 1h.",
+        help="How far back from now, or from --until, failures are counted. Default: 1h.",
+    )
+    start.add_argument(
+        "--since",
+        type=a_time,
+        metavar="TIME",
+        help="Count failures from this time on, such as 2049-07-01T08:00, midnight, or 2h for "
+        "two hours ago.",
+    )
+    parser.add_argument(
+        "--until",
+        type=a_time,
+        metavar="TIME",
+        help="Count only failures before this time.",
     )
     parser.add_argument(
         "--queue",
@@ -396,6 +449,13 @@ def show_stats(console: Console) -> str | None:
     if asked["limit"] is not None and asked["limit"] < 1:
         raise wrong("--limit must be at least 1.")
     found = figures(console.database, asked["window"], asked["queue"], asked["limit"])
+    when = f"within {span(found.window)}"
+    if asked["since"] is not None or asked["until"] is not None:
+        since, until = _period(console)
+        failed, more = failures_between(console.database, since, until, asked["queue"])
+        window = (until - since).total_seconds()
+        found = replace(found, failures=failed, more_failures=more, window=window)
+        when = f"from {local_time(since)} to {local_time(until)}"
     if console.wants_json:
         console.json(found.as_dict())
         return None
@@ -409,7 +469,7 @@ def show_stats(console: Console) -> str | None:
             "running",
             "workers",
         )
-        console.screen.table(titles, map(_queue_cells, found.queues), {"queue"})
+        console.screen.records(titles, [*map(_queue_cells, found.queues)])
         if found.more_queues:
             console.screen.text(
                 f"These are the first by name, of {len(found.queues) + found.more_queues:,}. "
@@ -423,17 +483,34 @@ def show_stats(console: Console) -> str | None:
     unseen = f"{silent} not seen for a minute" if silent else ""
     counts = "; ".join(filter(None, (f"{live} live", unseen)))
     console.screen.text(f"Workers: {counts}.")
-    failed = plural(found.failed, "job")
+    total = plural(found.failed, "job")
     if found.failed_more:
-        failed = f"{found.failed:,} jobs or more"
-    console.screen.text(f"Failed within {span(found.window)}: {failed}.")
+        total = f"{found.failed:,} jobs or more"
+    console.screen.text(f"Failed {when}: {total}.")
     if found.failures:
-        rows = (
+        rows = [
             (one.queue, one.task, _number(one.count, one.more))
             for one in found.failures
-        )
-        console.screen.table(("queue", "task", "failed"), rows, {"queue", "task"})
+        ]
+        console.screen.records(("queue", "task", "failed"), rows)
     return None
+
+
+def _period(console: Console) -> tuple[datetime, datetime]:
+    """Return the instants between which failures are counted."""
+    asked, now = console.arguments, db.database_now(console.database)
+    since, until = (
+        now - at if isinstance(at, timedelta) else at
+        for at in (asked["since"], asked["until"])
+    )
+    until = until or now
+    try:
+        since = since or until - timedelta(seconds=asked["window"])
+    except OverflowError:
+        raise wrong("--window reaches back before the year 1.") from None
+    if since > until:
+        raise wrong("--since must be before --until, and not in the future.")
+    return since, until
 
 
 def _queue_cells(queue: QueueFigures) -> tuple[Any, ...]:

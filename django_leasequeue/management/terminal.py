@@ -9,6 +9,7 @@ import io
 import json
 import os
 import re
+import textwrap
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timedelta
@@ -57,6 +58,7 @@ class Screen:
         self._is_terminal = out.isatty()
         self._color = self._is_terminal if color is None else color
         self._encoding = getattr(out, "encoding", None) or "utf-8"
+        self._width = Console(file=io.StringIO()).width
 
     def table(
         self,
@@ -83,6 +85,24 @@ class Screen:
             table.add_row(*map(self._cell, row))
         self._write(table)
 
+    def records(self, titles: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
+        """Write a table, or if it has no room each row on several lines: no name is split."""
+        if self.fits(titles, rows):
+            self._write_padded(titles, rows)
+            return
+        for row in rows:
+            first, *others = (
+                f"{title} {self._shown(value)}"
+                for title, value in zip(titles, row, strict=True)
+            )
+            lines = [first]
+            for text in others:
+                if len(lines) > 1 and cell_len(f"{lines[-1]}, {text}") <= self._width:
+                    lines[-1] += f", {text}"
+                else:
+                    lines.append(f"  {text}")
+            self._say("\n".join(lines))
+
     def fits(self, titles: Sequence[str], rows: Iterable[Sequence[Any]]) -> bool:
         """Whether a table has room without folding or cutting a cell."""
         if not self._is_terminal:
@@ -91,7 +111,7 @@ class Screen:
             max(cell_len(self._shown(value)) for value in column)
             for column in zip(titles, *rows, strict=True)
         ]
-        return sum(widths) + 2 * (len(widths) - 1) <= Console(file=io.StringIO()).width
+        return sum(widths) + 2 * (len(widths) - 1) <= self._width
 
     def facts(self, facts: Iterable[tuple[str, Any]]) -> None:
         """Write names and what they are, one pair a line."""
@@ -109,8 +129,18 @@ class Screen:
         self._say("")
 
     def text(self, text: str, *, lines: bool = False) -> None:
-        """Write a text. `lines`: whether its line breaks are kept."""
-        self._say(safe(text, self._encoding, lines=lines))
+        """Write a text. `lines`: whether it keeps its line breaks, and gets no others."""
+        text = safe(text, self._encoding, lines=lines)
+        if self._is_terminal and not lines and len(text) > self._width:
+            # The terminal would break the line in the middle of a name.
+            text = textwrap.fill(
+                text,
+                self._width,
+                subsequent_indent="    ",
+                break_long_words=False,
+                break_on_hyphens=False,
+            )
+        self._say(text)
 
     def _shown(self, value: Any) -> str:
         return "-" if value is None else safe(value, self._encoding)

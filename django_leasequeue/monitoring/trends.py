@@ -83,11 +83,29 @@ def look_at_failures(
 
     `only`: of these queues alone, and of them all pairs; () is the first MOST_KINDS.
     """
+    return _failures_by_kind(using, _within(window), only)
+
+
+def failures_between(
+    using: str, since: datetime, until: datetime, only: Collection[str] = ()
+) -> tuple[list[Failures], bool]:
+    """Return what look_at_failures() does, of the time from `since` to before `until`."""
+    ended = {"finished_at__gte": since, "finished_at__lt": until}
+    return _failures_by_kind(using, ended, only)
+
+
+def _within(window: float) -> dict[str, Any]:
+    return {"finished_at__gt": db.DatabaseNow(-window)}
+
+
+def _failures_by_kind(
+    using: str, ended: dict[str, Any], only: Collection[str]
+) -> tuple[list[Failures], bool]:
     kinds = _kinds(using, only, _ALL_KINDS if only else MOST_KINDS + 1)
     more = not only and len(kinds) > MOST_KINDS
     if more:
         kinds = kinds[:MOST_KINDS]
-    counts = _failures_of(using, kinds, window, MOST_COUNTED + 1)
+    counts = _failures_of(using, kinds, ended, MOST_COUNTED + 1)
     found = [
         Failures(*kind, min(count, MOST_COUNTED), count > MOST_COUNTED)
         for kind, count in zip(kinds, counts, strict=True)
@@ -103,7 +121,8 @@ def count_failed(using: str, window: float, only: Collection[str], most: int) ->
     """
     kinds, total = _kinds(using, only, _ALL_KINDS), 0
     for start in range(0, len(kinds), _PART):
-        total += sum(_failures_of(using, kinds[start : start + _PART], window, most))
+        part = kinds[start : start + _PART]
+        total += sum(_failures_of(using, part, _within(window), most))
         if total >= most:
             break
     return total
@@ -115,15 +134,10 @@ def _kinds(using: str, only: Collection[str], limit: int) -> list[tuple[str, str
 
 
 def _failures_of(
-    using: str, kinds: list[tuple[str, str]], window: float, most: int
+    using: str, kinds: list[tuple[str, str]], ended: dict[str, Any], most: int
 ) -> list[int]:
     wheres = [
-        {
-            "status": Status.FAILED,
-            "queue": queue,
-            "task": task,
-            "finished_at__gt": db.DatabaseNow(-window),
-        }
+        {"status": Status.FAILED, "queue": queue, "task": task, **ended}
         for queue, task in kinds
     ]
     rows = Job.objects.using(using).order_by()

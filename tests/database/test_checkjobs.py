@@ -1,6 +1,7 @@
 """`manage.py checkjobs`: what it asks, says and exits with."""
 
 import json
+import os
 import socket
 from functools import partial
 
@@ -42,6 +43,13 @@ def test_well(check):
     make_worker()
     assert check() == (0, "All is well.\n")
     assert check(verbosity=0) == (0, "")
+
+
+def test_a_reader_who_has_enough_changes_no_exit_code(check):
+    reader, writer = os.pipe()
+    os.close(reader)
+    with open(writer, "w", buffering=1) as stream:
+        assert check("--json", stdout=stream)[0] == 0
 
 
 def test_not_well(check):

@@ -20,7 +20,7 @@ from django_leasequeue.management.commands.jobs import VERBS
 from django_leasequeue.models import GroupWait, Job, Queue, Schedule
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
-from tests.admin.pages import limit_figures, step_of
+from tests.admin.pages import NOON, limit_figures, step_of
 from tests.factories import JobFactory, make_worker
 from tests.helpers import failing
 from tests.job_rows import ids, locked, row, statements, table, temporary_task
@@ -89,6 +89,32 @@ def test_list_splits_no_name_on_a_narrow_terminal(jobs, monkeypatch):
     assert max(map(len, said.lines)) <= 80
     for text in (job.task, job.dedup_id, "ValueError: as asked"):
         assert text in said.out
+
+
+def test_list_says_what_a_pending_job_waits_for(jobs):
+    error = {"exception_class": "shop.Declined", "message": "no funds"}
+    JobFactory(queue="held")
+    Queue.objects.pause("held")
+    JobFactory(blocked=1, concurrency_key="tenant:7")
+    JobFactory(scheduled=True, attempts=1, errors=[error])
+    JobFactory(run_at=DatabaseNow(-9 * 86400), unblocked_at=DatabaseNow(-3 * 86400))
+    unblocked, retrying, blocked, paused = jobs("list").lines[1:]
+    assert "ready for 3 days" in unblocked
+    assert retrying.endswith("retrying; Declined: no funds")
+    assert blocked.endswith("blocked by key tenant:7")
+    assert paused.endswith("ready, queue paused")
+
+
+def test_stats_and_group_split_no_name_on_a_narrow_terminal(jobs, monkeypatch):
+    names = {"queue": "customer-" + "long" * 9, "task": "shop.tasks." + "long" * 15}
+    JobFactory(failed=True, **names)
+    GroupWait.objects.create(job=JobFactory(blocked=2, **names), group="import")
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    stats, group = jobs("stats"), jobs("group", "import", no_color=True)
+    assert max(map(len, stats.lines + group.lines)) <= 80
+    assert stats.out.count(names["queue"]) == 2 and "blocked 1" in stats.out
+    assert names["task"] in stats.out and names["task"] in group.out
 
 
 def test_workers_fit_a_narrow_terminal(jobs, monkeypatch):
@@ -196,11 +222,12 @@ def test_list_when_the_code_is_broken(jobs, monkeypatch):
 
 
 def test_list_counts_nothing(jobs):
-    """Case 172: one statement, and no wide column in it."""
+    """Case 172: one statement on the jobs, and no wide column in it."""
     JobFactory.create_batch(3)
     with statements() as seen:
         jobs("list")
-    assert len(seen) == 1 and "COUNT" not in seen[0] and "kwargs" not in seen[0]
+    [sql] = [sql for sql in seen if Job._meta.db_table in sql]
+    assert "COUNT" not in sql and "kwargs" not in sql
     assert not {"args", "kwargs", "errors", "result"} & set(job_reports._COLUMNS)
 
 
@@ -231,6 +258,12 @@ def test_show(jobs):
     assert answer["args"] == ["Zoë"] and answer["errors"][-1] == entry
     assert answer["steps"][0]["name"] == "charge"
     assert set(answer) == {*row(job), "after", "followers", "steps", "timeline"}
+
+
+def test_show_has_all_times_in_one_zone(jobs):
+    error = {"exception_class": "A", "message": "m", "at": NOON.isoformat()}
+    out = jobs("show", JobFactory(failed=True, errors=[error]).pk).out
+    assert "at: 2026-07-01 09:30:07 NDT" in out and "+00:00" not in out
 
 
 def test_show_leaves_out_what_the_task_hides(jobs):
@@ -625,6 +658,25 @@ def test_stats(jobs):
     answer = jobs("stats", "--json", "--window=2h").json
     assert answer["window"] == 7200
     assert [queue["name"] for queue in answer["queues"]] == ["held", "mail"]
+
+
+def test_stats_count_failures_between_two_times(jobs):
+    for hours in (0, 5, 5, 30):
+        JobFactory(failed=True, finished_at=DatabaseNow(-3600 * hours - 1))
+    JobFactory(failed=True, finished_at=NOON.replace(year=2001))
+    for options, count in {
+        "--since=1d": 3,
+        "--since=2d --until=2h": 3,
+        "--until=2h --window=1d": 2,
+        "--since=2001-07-01T09:30:07 --until=2001-07-01T09:30:08": 1,
+        "--until=2001-07-01T09:30:07": 0,
+    }.items():
+        failures = jobs("stats", *options.split(), "--json").json["failures"]
+        assert sum(one["count"] for one in failures) == count, options
+    said = jobs("stats", "--since=2001-07-01", "--until=2001-07-02")
+    assert "from 2001-07-01 00:00:00 NDT to 2001-07-02 00:00:00 NDT: 1 job." in said.out
+    assert jobs("stats", "--since=1h", "--until=2h").code == 2
+    assert jobs("stats", "--until=0001-01-01").code == 2
 
 
 def test_stats_say_where_they_stop(jobs, monkeypatch):

@@ -84,6 +84,18 @@ def test_a_reader_who_has_enough_stops_nothing():
         screen.text("two")
 
 
+def test_a_terminal_gets_sentences_broken_between_words(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "20")
+    text = "5 jobs in queue web-hooks"
+    assert drawn(Terminal(), lambda screen: screen.text(text)).splitlines() == [
+        "5 jobs in queue",
+        "    web-hooks",
+    ]
+    assert drawn(io.StringIO(), lambda screen: screen.text(text)) == f"{text}\n"
+    kept = drawn(Terminal(), lambda screen: screen.text(text, lines=True))
+    assert kept == f"{text}\n"
+
+
 def test_a_table():
     rows = [[1, "failed", None], [22, "pending", "x" * 300]]
     text = drawn(

@@ -113,11 +113,11 @@ class Command(BaseCommand):
         )
         database = database_of(arguments)
         found = _asked(database, limits)
+        screen = Screen(self.stdout)
         if arguments["json"]:
             answer = {**found.as_dict(), "figures": found.figures.as_dict()}
-            self.stdout.write(as_json(answer))
+            screen.text(as_json(answer), lines=True)
         elif arguments["verbosity"] > 0:
-            screen = Screen(self.stdout)
             for problem in found.problems:
                 screen.text(problem.sentence)
             for warning in found.warnings:
