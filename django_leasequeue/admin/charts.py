@@ -5,11 +5,14 @@ They need no script and have no colours of their own.
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import datetime
+from functools import partial
 from typing import Any
 from urllib.parse import urlencode
 
 from django.utils import timezone
+from django.utils.html import escape
+from django.utils.safestring import mark_safe
 from django.utils.translation import gettext as _
 
 from django_leasequeue.admin.display import EMPTY, link, number
@@ -22,6 +25,7 @@ LEFT, RIGHT = 42, 8
 PANELS = (("succeeded", 20, 86), ("failed", 126, 40))
 # The least height of a bar, so that a single job is seen beside thousands.
 LEAST = 1.5
+_ENDINGS = ("succeeded", "failed", "cancelled")
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,17 +37,23 @@ class Kind:
     has_label: Callable[[datetime], bool]
 
 
-def chart(kind: Kind, bars: list[Bar], jobs_url: str = "") -> dict[str, Any]:
+def chart(
+    kind: Kind, bars: list[Bar], jobs_url: str = "", until: datetime | None = None
+) -> dict[str, Any]:
     """Return what the template draws: numbers as texts, so that no language changes them.
 
-    `jobs_url`: the list of jobs, to which the numbers of the table lead.
+    `jobs_url`: the list of jobs, to which the numbers lead. `until`: when the count ends, which
+    may be within the last bar.
     """
+    length = bars[1].start - bars[0].start
+    ends = [min(bar.start + length, until or bar.start + length) for bar in bars]
     step = (WIDTH - LEFT - RIGHT) / len(bars)
     times = [timezone.localtime(bar.start) for bar in bars]
     return {
         "name": kind.name,
         "title": kind.title,
         "summary": _summary(bars),
+        "caption": _summary(bars, partial(_linked, jobs_url, bars[0].start, ends[-1])),
         "width": WIDTH,
         "height": HEIGHT,
         "left": LEFT,
@@ -69,28 +79,30 @@ def chart(kind: Kind, bars: list[Bar], jobs_url: str = "") -> dict[str, Any]:
         "rows": [
             {
                 "time": f"{at:%Y-%m-%d %H:%M}",
-                "numbers": list(_cells(bar, bars[1].start - bars[0].start, jobs_url)),
+                "numbers": [
+                    _linked(jobs_url, bar.start, end, name, getattr(bar, name))
+                    for name in ("dispatched", *_ENDINGS)
+                ],
             }
-            for at, bar in zip(reversed(times), reversed(bars), strict=True)
+            for at, bar, end in reversed([*zip(times, bars, ends, strict=True)])
             if bar.counted
         ],
     }
 
 
-def _cells(bar: Bar, length: timedelta, jobs_url: str) -> Iterator[str]:
-    """Yield the numbers of a bar, each as a link to the jobs that it counts."""
-    start, end = bar.start.isoformat(), (bar.start + length).isoformat()
-    for name in ("dispatched", "succeeded", "failed", "cancelled"):
-        count = getattr(bar, name)
-        if not count or not jobs_url:
-            yield EMPTY if count is None else number(count)
-            continue
-        query = (
-            {"created_at__gte": start, "created_at__lt": end}
-            if name == "dispatched"
-            else {"status__exact": name, "ended_since": start, "ended_until": end}
-        )
-        yield link(f"{jobs_url}?{urlencode(query)}", number(count))
+def _linked(
+    jobs_url: str, start: datetime, end: datetime, name: str, count: int | None
+) -> str:
+    """Return the number of jobs that arrived or ended in a period, as a link to them."""
+    if not count or not jobs_url:
+        return EMPTY if count is None else number(count)
+    since, until = start.isoformat(), end.isoformat()
+    query = (
+        {"created_at__gte": since, "created_at__lt": until}
+        if name == "dispatched"
+        else {"status__exact": name, "ended_since": since, "ended_until": until}
+    )
+    return link(f"{jobs_url}?{urlencode(query)}", number(count))
 
 
 def _panel(
@@ -157,15 +169,16 @@ def _gaps(bars: list[Bar]) -> Iterator[tuple[int, int]]:
             first = None
 
 
-def _summary(bars: list[Bar]) -> str:
+def _summary(bars: list[Bar], show: Callable[[str, int], str] | None = None) -> str:
+    """Return the sums in a sentence. `show`: makes HTML of how many jobs ended in one way."""
     if not any(bar.counted for bar in bars):
         return _("Nothing is counted yet. Workers count jobs once a minute.")
-    sums = {
-        name: number(sum(getattr(bar, name) for bar in bars))
-        for name in ("succeeded", "failed", "cancelled")
-    }
+    sums = {name: sum(getattr(bar, name) for bar in bars) for name in _ENDINGS}
     ended = _("%(succeeded)s succeeded, %(failed)s failed, %(cancelled)s cancelled.")
-    return _arrived(bars) + ended % sums
+    if show is None:
+        return _arrived(bars) + ended % {name: number(n) for name, n in sums.items()}
+    links = {name: show(name, count) for name, count in sums.items()}
+    return mark_safe(escape(_arrived(bars)) + escape(ended) % links)
 
 
 def _arrived(bars: list[Bar]) -> str:

@@ -45,6 +45,7 @@ from django_leasequeue.monitoring import (
 )
 from django_leasequeue.monitoring.runs import OTHER, RunStats, task_times
 from django_leasequeue.states import LIMITED, Status
+from django_leasequeue.tasks.cron import CRON
 
 logger = logging.getLogger("django_leasequeue.admin")
 # Seconds between two refreshes of an open page.
@@ -187,8 +188,8 @@ def rows_of(found: Overview, now: datetime, links: Links) -> dict[str, Any]:
         "zone": timezone.get_current_timezone_name(),
         "tiles": _tiles(found, links, failed_url()),
         "charts": [
-            chart(HOUR, found.history.hour, links.list(Job)),
-            chart(DAY, found.history.day, links.list(Job)),
+            chart(HOUR, found.history.hour, links.list(Job), found.history.until),
+            chart(DAY, found.history.day, links.list(Job), found.history.until),
         ],
         "counted_until": found.history.until and local_time(found.history.until),
         "queues": [_queue(one, links) for one in figures.queues],
@@ -230,7 +231,7 @@ def _tiles(found: Overview, links: Links, failed_url: str) -> list[dict[str, Any
     live = sum(worker.is_live for worker in figures.workers)
     ages = figures.oldest_ready.values()
     ready = {"state": "ready"}
-    if any(one.paused for one in figures.queues):
+    if any(one.paused for one in (*figures.queues, *figures.held_back)):
         # The tile does not count due jobs of paused queues.
         ready["queue__in"] = ",".join(one.name for one in figures.queues if one.ready)
     return [
@@ -397,10 +398,12 @@ def _times(stats: RunStats) -> dict[str, str]:
 
 
 def _schedule(one: ScheduleFigures, links: Links) -> dict[str, Any]:
+    is_abroad = one.kind == CRON and one.tz != timezone.get_current_timezone_name()
     return {
         "name": one.name,
         "url": links.page(Schedule, one.pk),
         "expression": display.expression(one.kind, one.expression),
+        "zone": one.tz if is_abroad else "",
         "state": one.state,
         "label": display.state_of_schedule(one.state),
         "paused_by": one.paused_by,

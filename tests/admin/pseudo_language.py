@@ -53,6 +53,8 @@ def spoken():
 def unmarked(html):
     """Return the texts of a page, or parts of them, that stand in no brackets."""
     texts = _Texts()
+    # A number that is a link does not end its sentence.
+    html = re.sub(r'<a href="[^"]*">([\d,]+)</a>', r"\1", html)
     texts.feed(html.replace("<wbr>", ""))
     return list(filter(None, map(_outside, texts.found)))
 

@@ -131,6 +131,12 @@ def test_each_number_leads_to_what_it_counts(admin_client):
         succeeded=True, created_at=DatabaseNow(9000), finished_at=DatabaseNow(9000)
     )
     Tally.objects.create(minute=before, succeeded=1, dispatched=1)
+    # No worker has counted this minute yet.
+    JobFactory(
+        succeeded=True,
+        created_at=DatabaseNow(9000),
+        finished_at=before + timedelta(minutes=1),
+    )
     for queue in ("mail", "a&b", "held"):
         make_worker(name=queue, queues=[queue])
         for values in (
@@ -149,7 +155,7 @@ def test_each_number_leads_to_what_it_counts(admin_client):
     Queue.objects.pause("held")
     html = page(admin_client, DASHBOARD)
     links = re.findall(r'<a href="([^"]+\?[^"]+)"[^>]*>(\d+)</a>', html)
-    assert len(links) == 29
+    assert len(links) == 31
     for url, count in links:
         listed = admin_client.get(unescape(url)).context["cl"]
         assert len(listed.result_list) == int(count), url
@@ -248,6 +254,14 @@ def test_schedules(admin_client):
     assert idle.startswith("idle paused by ann every 600 s - ")
 
 
+def test_a_cron_line_of_another_zone_names_it(admin_client, settings):
+    line = {"kind": "cron", "expression": "0 7 * * *"}
+    make_schedule("abroad", tz="Asia/Tokyo", **line)
+    make_schedule("here", tz=settings.TIME_ZONE, **line)
+    abroad, here = rows(page(admin_client, DASHBOARD), "schedules")
+    assert "0 7 * * * Asia/Tokyo" in abroad and settings.TIME_ZONE not in here
+
+
 def test_ids_are_no_amounts(admin_client, settings):
     """A reader who looks for one finds it as it stands there."""
     settings.USE_THOUSAND_SEPARATOR = True
@@ -264,7 +278,7 @@ def test_charts(admin_client):
     before = whole_minute(database_now("default")) - timedelta(minutes=2)
     Tally.objects.create(minute=before, succeeded=1234, failed=5)
     html = page(admin_client, DASHBOARD)
-    assert html.count("1,234 succeeded, 5 failed, 0 cancelled.") == 4
+    assert strip_tags(html).count("1,234 succeeded, 5 failed, 0 cancelled.") == 4
     assert html.count('role="img"') == 2
     assert html.count('class="leasequeue-bar-succeeded"') == 2
     assert html.count('class="leasequeue-bar-failed" d="M') == 2
