@@ -527,13 +527,19 @@ def run_time(job: Any) -> timedelta | None:
     return job.finished_at - claimed_at
 
 
+def fine_span(seconds: float) -> str:
+    """Return a rounded span; in milliseconds below a second, which most runs take."""
+    seconds = max(seconds, 0)
+    return span(seconds) if seconds >= 1 else _("%(n)d ms") % {"n": seconds * 1000}
+
+
 def ended(job: Any) -> Iterator[Event]:
     """Yield the end of a job that has ended, unless its events have that already."""
     if job.finished_at is None:
         return
     ran = run_time(job)
     words = {
-        "span": "" if ran is None else span(ran.total_seconds()),
+        "span": "" if ran is None else fine_span(ran.total_seconds()),
         "attempts": job.attempts,
         "max": job.max_attempts,
     }

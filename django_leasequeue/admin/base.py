@@ -1,6 +1,6 @@
 """Give all pages of this app their base: lists that stay quick, of rows that nothing edits.
 
-A list shows the newest rows and counts no others, so its cost does not grow with the table.
+The list of jobs counts only its newest rows, so its cost does not grow with the table.
 """
 
 import logging
@@ -25,7 +25,7 @@ from django.utils.functional import cached_property
 from django_leasequeue.fields import NOW
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 
-# Rows of a list: a hundred pages, the last of which is still read in milliseconds.
+# Rows of the list of jobs: a hundred pages, the last of which is still read in milliseconds.
 MOST = 10_000
 # Whether Django marks up breadcrumbs as a list: see this app's template of them.
 HAS_LIST_OF_CRUMBS = django.VERSION >= (6, 1)
@@ -79,7 +79,8 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     listed_fields: tuple[str, ...] = ()
     # Columns that no address may filter by: users could guess what they may not see.
     hidden: Collection[str] = ()
-    paginator = NewestPaginator
+    # It counts all rows, as many as an action on all of them changes.
+    paginator = Paginator
     # Both would count the whole table.
     show_full_result_count = False
     show_facets = admin.ShowFacets.NEVER

@@ -28,8 +28,8 @@ def _options(name: str) -> dict[str, Any]:
     return {"label": label, "required": False, "show_hidden_initial": True}
 
 
-class _JSONField(forms.JSONField):
-    """A JSON value, or nothing: Django would show "null"."""
+class JSONField(forms.JSONField):
+    """A JSON value with no character that turns its direction, or nothing in place of "null"."""
 
     def prepare_value(self, value: Any) -> Any:
         return "" if value is None else without_directions(super().prepare_value(value))
@@ -45,13 +45,13 @@ class ChangeForm(forms.Form):
         widget=forms.DateTimeInput({"type": "datetime-local"}),
     )
     max_attempts = forms.IntegerField(**_options("max_attempts"))
-    args = _JSONField(
+    args = JSONField(
         **_options("args"),
         help_text=_(
             "These and the keyword arguments replace all arguments of the job."
         ),
     )
-    kwargs = _JSONField(**_options("kwargs"))
+    kwargs = JSONField(**_options("kwargs"))
 
     def __init__(
         self,

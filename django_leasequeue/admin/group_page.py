@@ -50,9 +50,17 @@ class GroupPageAdmin(ReadOnlyAdmin):
                 (display.badge(status), status, count)
                 for status, count in group.counts.items()
             ],
+            "followers_title": _followers_title(len(group.followers)),
             "followers": [
                 (str(pk), task, display.badge(status))
                 for pk, task, status in group.followers
             ],
         }
         return TemplateResponse(request, "admin/leasequeue/group.html", context)
+
+
+def _followers_title(count: int) -> str:
+    title = capfirst(_("followed by"))
+    if count < groups.MOST_FOLLOWERS:
+        return title
+    return _("%(title)s (the first %(count)d)") % {"title": title, "count": count}

@@ -4,6 +4,7 @@ They are given the job as the user may see it: `display.hide_data` has gone over
 """
 
 import contextlib
+import re
 from collections import Counter
 from collections.abc import Iterator
 from datetime import datetime
@@ -23,7 +24,7 @@ from django_leasequeue import history
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import JobRow
 from django_leasequeue.admin.display import EMPTY, json_text, pretty, sentence
-from django_leasequeue.clock import local_time, span
+from django_leasequeue.clock import local_time
 from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import has_expired, holds, with_window
 from django_leasequeue.history import LONGEST_RESULT, run_time
@@ -60,6 +61,8 @@ MOST = history.MOST_STEPS
 COUNTED, NAMED = 1_000, 10
 # A job with none of these columns has no related ones.
 COLUMNS = ("dispatched_by", "group", "schedule", "concurrency_key")
+# The value of "at", "started_at" or "run_at" in the JSON of an event.
+_STORED_TIME = re.compile(r'(?<=["_]at":")[-\d]+T[-+:.\d]+(?=")')
 
 
 def state(job: JobRow) -> str:
@@ -100,7 +103,7 @@ def _is_retrying(job: JobRow) -> bool:
 
 
 def details(job: JobRow) -> str:
-    """Return for the list a job's last error, its worker, or that its queue is paused."""
+    """Return for the list a job's last error, its worker, or the key or pause that holds it."""
     lines = []
     if job.status == Status.FAILED and job.finished_at is not None:
         lines.append(("failed", display.visible(job.last_error, LONGEST_WORDS)))
@@ -116,6 +119,9 @@ def details(job: JobRow) -> str:
             lines.append(("cancelled", _("cancel requested")))
     elif _is_retrying(job):
         lines.append(("failed", display.visible(job.last_error, LONGEST_WORDS)))
+    elif job.status == Status.PENDING and job.blocked == AWAITS_SLOT:
+        key = display.short(job.concurrency_key or EMPTY)
+        lines.append(("detail", format_html("{} {}", _("concurrency key"), key)))
     if job.status == Status.PENDING and job.queue_is_paused:
         lines.append(("cancelled", _("queue is paused")))
     return format_html_join("", '<div class="leasequeue-{}">{}</div>', lines)
@@ -188,9 +194,7 @@ def _waiting(job: JobRow, now: datetime) -> Any:
 
 
 def _between(start: datetime, end: datetime) -> str:
-    seconds = max((end - start).total_seconds(), 0)
-    # Most runs take less than a second.
-    return span(seconds) if seconds >= 1 else _("%(n)d ms") % {"n": seconds * 1000}
+    return history.fine_span((end - start).total_seconds())
 
 
 def _time_span(at: datetime, text: str, title: str) -> Any:
@@ -216,6 +220,8 @@ def related_jobs(job: Job, site: str) -> str:
     found = [*_parent(job, site), *_schedule(job, site), *_group(job, site)]
     found += _dependencies(job, site)
     found += _of_its_key(job, site)
+    if not found:
+        return EMPTY
     lines = format_html_join("", "<li>{}: {}</li>", found)
     return format_html('<ul class="leasequeue-neighbours">{}</ul>', lines)
 
@@ -278,8 +284,11 @@ def _dependencies(job: Job, site: str) -> Iterator[tuple[str, Any]]:
     named = dependencies.named_by(rows, job.pk, COUNTED)
     if ids := [one for one in named if isinstance(one, int)]:
         yield _("follows"), _jobs(ids, site)
-    for label in [one for one in named if isinstance(one, str)][:NAMED]:
+    labels = [one for one in named if isinstance(one, str)]
+    for label in labels[:NAMED]:
         yield _("follows the group"), _group_page(site, label, label)
+    if len(labels) > NAMED:
+        yield _("follows the group"), "…"
     if followers := dependencies.followers_of(rows, job.pk, None, NAMED + 1):
         yield _("followed by"), _jobs(followers, site)
 
@@ -371,6 +380,12 @@ def result_of(job: JobRow, step: Any) -> str:
         return ""
     head = display.head_of_result(job, step.head, len(step.head) <= LONGEST_RESULT)
     return display.visible(head, LONGEST_RESULT)
+
+
+def show_events(events: str) -> str:
+    """Return the column of events as it stands, but with its times in the zone of the page."""
+    text = _STORED_TIME.sub(lambda found: _time(found[0]), events)
+    return format_html("<pre>{}</pre>", display.visible(text.strip()))
 
 
 def show_errors(errors: Any) -> str:

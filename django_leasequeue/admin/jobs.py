@@ -14,7 +14,7 @@ from django.utils.translation import ngettext
 
 from django_leasequeue import clock, db
 from django_leasequeue.admin import display, job_page, job_search
-from django_leasequeue.admin.base import JobRow, may
+from django_leasequeue.admin.base import JobRow, NewestPaginator, may
 from django_leasequeue.admin.dashboard import DashboardAdmin
 from django_leasequeue.admin.display import group
 from django_leasequeue.admin.group_page import GroupPageAdmin
@@ -46,6 +46,7 @@ STATE = display.of_row(Job, "status", job_page.state)
 TASK = display.column(Job, "task", display.short)
 DEDUP = display.column(Job, "dedup_id", display.short)
 ERRORS = display.column(Job, "errors", show_errors)
+EVENTS = display.column(Job, "events", job_page.show_events)
 STEPS: Any = steps
 TIMELINE: Any = timeline
 _ID = ("dedup_id", "released_dedup_id")
@@ -135,6 +136,7 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
         "finished_at",
         "blocked",
         "unblocked_at",
+        "concurrency_key",
         "attempts",
         "max_attempts",
         "recoveries",
@@ -142,6 +144,7 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
         "cancel_requested_at",
     )
     list_display_links = ("id", TASK)
+    paginator = NewestPaginator
     hidden = display.OF_JOB
     list_filter = (
         "status",
@@ -190,7 +193,7 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
             _("Attempts"),
             ("attempts_made", "recoveries", "round", "claims"),
             ("lost_alone", "suspect"),
-            "events",
+            EVENTS,
         ),
         group(
             _("Lease"),

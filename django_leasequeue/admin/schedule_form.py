@@ -14,6 +14,8 @@ from django.utils import timezone
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext_lazy as _
 
+from django_leasequeue.admin.change_form import JSONField
+from django_leasequeue.admin.display import without_directions
 from django_leasequeue.clock import local_time
 from django_leasequeue.db import database_now
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
@@ -52,9 +54,9 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
 
     # As it is typed: names compare exactly.
     name = forms.CharField(label=_("Name"), max_length=LONGEST_SCHEDULE, strip=False)
-    args = forms.JSONField(label=_("Arguments"), required=False, initial=list)
-    kwargs = forms.JSONField(label=_("Keyword arguments"), required=False, initial=dict)
-    options = forms.JSONField(
+    args = JSONField(label=_("Arguments"), required=False, initial=list)
+    kwargs = JSONField(label=_("Keyword arguments"), required=False, initial=dict)
+    options = JSONField(
         label=_("Options"),
         required=False,
         initial=dict,
@@ -79,7 +81,11 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
             self.initial["shown"] = {
                 name: _digest(getattr(self.instance, name)) for name in FIELDS
             }
-        for name in ("starts_at", "ends_at"):
+        # Beside the cron line's own zone, a user could take these times to be in that one.
+        note = _("Time zone: %(zone)s") % {"zone": timezone.get_current_timezone_name()}
+        for name in filter(self.fields.__contains__, ("starts_at", "ends_at")):
+            field = self.fields[name]
+            field.help_text = f"{field.help_text} {note}"
             at = self.initial.get(name)
             # Without USE_TZ Django shows a time as it stands, and reads it as local.
             if isinstance(at, datetime) and not settings.USE_TZ:
@@ -214,4 +220,4 @@ def _digest(value: Any) -> str:
 def _as_text(value: Any) -> str:
     if isinstance(value, datetime):
         return local_time(value)
-    return json.dumps(value, ensure_ascii=False)
+    return without_directions(json.dumps(value, ensure_ascii=False))

@@ -41,11 +41,16 @@ _FORM = "D Y-m-d H:i:s T"
 _times = partial(display.columns, Schedule, clock.local_time)
 
 
-def _decided(*window: Any, hidden: Sequence[str] = ()) -> tuple[Any, ...]:
-    """Return the fieldsets of what a person decides; `window`: from when on and until when."""
+def _decided(
+    data: Sequence[Any], *window: Any, hidden: Sequence[str] = ()
+) -> tuple[Any, ...]:
+    """Return the fieldsets of what a person decides.
+
+    `data`: the arguments and options. `window`: from when on and until when.
+    """
     return (
         group(None, "name", "task", ("kind", "expression", "tz")),
-        group(gettext_lazy("Jobs"), "args", "kwargs", "options"),
+        group(gettext_lazy("Jobs"), *data),
         group(
             gettext_lazy("Rules"),
             ("missed", "cap", "overlap"),
@@ -87,9 +92,12 @@ class ScheduleAdmin(ReadOnlyAdmin):
     form = ScheduleForm
     actions = ("pause", "resume", "run_now")
 
-    fieldsets = _decided("starts_at", "ends_at", hidden=["shown"])
+    fieldsets = _decided(display.OF_SCHEDULE, "starts_at", "ends_at", hidden=["shown"])
     # Of one that the user can't change.
-    fixed = _decided(*_times("starts_at", "ends_at"))
+    fixed = _decided(
+        display.columns(Schedule, display.pretty, *display.OF_SCHEDULE),
+        *_times("starts_at", "ends_at"),
+    )
     seen: Any = (
         group(
             gettext_lazy("State"),

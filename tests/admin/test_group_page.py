@@ -7,6 +7,8 @@ import pytest
 from django.urls import reverse
 
 from django_leasequeue import Group
+from django_leasequeue.admin import job_page
+from django_leasequeue.jobs import groups
 from tests.factories import JobFactory
 from tests.tasks import add
 
@@ -36,6 +38,15 @@ def test_it_shows_how_far_the_group_is(client, user):
     assert all(url_of(job) in text for job in after)
     link = html.unescape(re.search(r'href="([^"]*=failed)"', text)[1])
     assert list(client.get(link).context["cl"].result_list) == [failed]
+
+
+def test_it_says_when_followers_are_left_out(client, user, monkeypatch):
+    monkeypatch.setattr(groups, "MOST_FOLLOWERS", 2)
+    monkeypatch.setattr(job_page, "NAMED", 1)
+    for number in range(3):
+        job = add.using(after=[Group(LABEL), Group("g")]).dispatch(1, 2).job
+        assert ("Followed by (the first 2)" in page(client).text) == bool(number)
+    assert "follows the group: …" in client.get(url_of(job)).text
 
 
 def test_empty_groups_wrong_labels_and_the_permission(client, user):

@@ -130,8 +130,10 @@ def test_a_pending_job_says_what_it_waits_for(admin_client):
         run_at=DatabaseNow(-9 * 86400),
         unblocked_at=DatabaseNow(-3 * 86400),
     )
+    JobFactory(blocked=1, concurrency_key="tenant:7")
     Queue.objects.pause("mail")
     html = page(admin_client, JOBS)
+    assert "concurrency key tenant:7" in html
     assert "Declined: no funds" in html
     assert "has waited for 3 days" in html
     assert html.count("queue is paused") == 1

@@ -337,6 +337,19 @@ def test_times_are_local(admin_client, settings, use_tz):
     assert 'title="2026-07-01 09:30:07 NDT"' in page(admin_client, JOBS)
 
 
+def test_times_of_events_are_local(admin_client):
+    job = JobFactory(run_at=NOON)
+    Job.objects.filter(pk=job.pk).change(delay=60)
+    events = line_of(page_of(admin_client, job), "events")
+    assert "2026-07-01 09:30:07 NDT" in events and "+00:00" not in events
+
+
+def test_the_timeline_tells_a_short_run_in_milliseconds(admin_client):
+    ended = NOON + timedelta(milliseconds=250)
+    job = JobFactory(succeeded=True, last_attempted_at=NOON, finished_at=ended)
+    assert "Succeeded, after 250 ms." in page_of(admin_client, job)
+
+
 def test_times_follow_the_activated_zone():
     """A middleware may have chosen the user's own."""
     with timezone.override("Asia/Kathmandu"):
@@ -434,6 +447,8 @@ def test_timeline_for_who_may_not_see_arguments(client):
 def test_a_job_without_neighbours(admin_client):
     html = page_of(admin_client, JobFactory())
     assert "field-neighbours" not in html
+    alone = JobFactory(concurrency_key="k")
+    assert line_of(page_of(admin_client, alone), "neighbours") == "-"
 
 
 def test_neighbours(admin_client):

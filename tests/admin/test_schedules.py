@@ -9,6 +9,7 @@ from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission
 
 from django_leasequeue import cron, every
+from django_leasequeue.admin import base
 from django_leasequeue.admin.schedule_form import ScheduleForm
 from django_leasequeue.clock import local_time
 from django_leasequeue.db import DatabaseNow
@@ -127,6 +128,7 @@ def test_times_are_local(admin_client, settings, use_tz):
     html = page(admin_client, url(schedule))
     shown = dict(re.findall(r'name="(starts_at_\d)" value="(.*?)"', html))
     assert shown == {"starts_at_0": "2026-07-01", "starts_at_1": "09:30:00"}
+    assert html.count("Time zone: America/St_Johns") == 2
     admin_client.post(url(schedule), typed(name="s", **shown))
     assert Schedule.objects.get().starts_at == schedule.starts_at
     Schedule.objects.update(origin="code")
@@ -346,6 +348,20 @@ def test_bad_rows_and_markup_are_shown_as_text(admin_client):
     )
     for html in (page(admin_client, SCHEDULES), page(admin_client, url(bad))):
         assert MARKUP not in html and "&lt;b&gt;" in html
+
+
+@pytest.mark.parametrize("origin", ["code", "admin"])
+def test_no_argument_turns_the_direction_of_the_text(admin_client, origin):
+    schedule = a_schedule(every(hours=1, args=["a\u202eb", 2]), origin=origin)
+    html = page(admin_client, url(schedule))
+    assert "\u202e" not in html and r"a\u202eb" in html
+
+
+def test_the_list_counts_all_that_an_action_would_change(admin_client, monkeypatch):
+    monkeypatch.setattr(base, "MOST", 1)
+    a_schedule(name="a")
+    a_schedule(name="b")
+    assert admin_client.get(SCHEDULES).context["cl"].result_count == 2
 
 
 def test_who_may(client, django_user_model):
