@@ -36,7 +36,7 @@ LONGEST_JSON = 100_000
 LONGEST_NAME = 60
 EMPTY = "-"
 _DIRECTIONS = re.compile(r"[\u202a-\u202e\u2066-\u2069]")
-_BREAKS = re.compile(r"([.:/])(?=\w)")
+_BREAKS = re.compile(r"([.:/_])(?=\w)")
 
 
 def column(model: type[Model], name: str, show: Callable[[Any], Any]) -> Any:
@@ -118,7 +118,7 @@ def link(url: str, text: Any) -> str:
 def short(text: str) -> str:
     """Return a text of a list's column, cut if it is long; the whole is its title.
 
-    It breaks after the dots of a task and the colons of a dedup id, if it must.
+    It breaks after the dots and underscores of a task and the colons of a dedup id, if it must.
     """
     if len(text) <= LONGEST_NAME:
         return _breaking(text)
@@ -127,7 +127,7 @@ def short(text: str) -> str:
 
 
 def _breaking(text: str) -> str:
-    # An escaped text has neither a dot nor a colon of its own.
+    # An escaped text has none of these characters of its own.
     return mark_safe(_BREAKS.sub(r"\1<wbr>", escape(visible(text))))
 
 

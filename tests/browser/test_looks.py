@@ -5,6 +5,7 @@ import re
 from tests.browser import shop
 from tests.browser.chrome import PHONE
 from tests.browser.pages import linked
+from tests.factories import JobFactory
 
 # What stands on each element of ours that has a text: its colour, and the backgrounds
 # behind it, nearest first.
@@ -24,8 +25,10 @@ return found;
 def test_no_page_is_wider_than_a_phone(visitor, admin_client):
     """Tables and long lines scroll in their own boxes."""
     shop.fill()
+    long = JobFactory(task="billing.tasks.deliver_webhook_to_partner_endpoint")
     visitor.show(PHONE)
-    for path in linked(admin_client, "/admin/leasequeue/", each=3):
+    paths = linked(admin_client, "/admin/leasequeue/", each=3)
+    for path in [f"/admin/leasequeue/job/{long.pk}/change/", *paths]:
         visitor.open(path)
         width = visitor.run("return document.documentElement.scrollWidth")
         assert width <= PHONE[0], path
