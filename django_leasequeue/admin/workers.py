@@ -16,7 +16,7 @@ from django_leasequeue.admin.base import (
 )
 from django_leasequeue.admin.display import group
 from django_leasequeue.admin.job_filters import ExactFilter
-from django_leasequeue.jobs.queues import takes
+from django_leasequeue.jobs.queues import accepts
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.models.worker import LIVE_FOR
 from django_leasequeue.states import Status
@@ -52,7 +52,7 @@ class TakesFilter(ExactFilter):
         if queue is None:
             return queryset
         rows = queryset.values_list("pk", "queues", "exclude")
-        ids = [pk for pk, queues, exclude in rows if takes(queues, exclude, queue)]
+        ids = [pk for pk, queues, exclude in rows if accepts(queues, exclude, queue)]
         return queryset.filter(pk__in=ids)
 
 

@@ -24,7 +24,7 @@ from django.utils.json import normalize_json
 
 from django_leasequeue.backend import results
 from django_leasequeue.backend.task import (
-    FOR_ALL,
+    BACKEND_OPTIONS,
     LeaseTask,
     difference,
     keys_of_using,
@@ -71,7 +71,9 @@ class LeaseQueueBackend(BaseTaskBackend):
         #: The alias of the jobs' database; None: as routed.
         self.database: str | None = options.get("database")
         #: Options of its tasks that these don't give themselves.
-        self.defaults = {name: options[name] for name in FOR_ALL & options.keys()}
+        self.defaults = {
+            name: options[name] for name in BACKEND_OPTIONS & options.keys()
+        }
         self.params = params
 
     def validate_task(self, task: "Task[..., Any]") -> None:
@@ -266,7 +268,7 @@ class DjangoTaskAdapter:
     def __init__(self, sender: type[BaseTaskBackend], task: "Task[..., Any]") -> None:
         self.sender, self.task = sender, task
 
-    def taken(self, value: Any) -> Any:
+    def value_to_store(self, value: Any) -> Any:
         """Return a result as Django's own backends store it: tuples become lists, bytes text."""
         try:
             return plain(value)

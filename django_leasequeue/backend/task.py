@@ -21,7 +21,7 @@ from django_leasequeue.tasks.job_spec import when_expired
 from django_leasequeue.tasks.options import TaskAdapter, TaskOptions
 
 # Options of a single job, which using() may change.
-OF_JOBS = (
+JOB_OPTIONS = (
     "max_attempts",
     "dedup",
     "group",
@@ -50,7 +50,7 @@ class LeaseTask(Task):  # type: ignore[type-arg]
     """What `@django.tasks.task` makes for a LeaseQueueBackend.
 
     From Django 6.1 on, `@task(max_attempts=5, timeout=30)` takes these options as
-    `django_leasequeue.task` does; those of jobs, see OF_JOBS, may be given to using()
+    `django_leasequeue.task` does; those of jobs, see JOB_OPTIONS, may be given to using()
     too. On 6.0 set the others in OPTIONS of the task's backend.
     """
 
@@ -82,8 +82,11 @@ class LeaseTask(Task):  # type: ignore[type-arg]
     time_limits: dict[str, Any] | None = _option()
 
     def using(self, **options: Any) -> Self:
-        """See django.tasks.Task.using(), OF_JOBS and TIME_LIMITS. None changes only the latter."""
-        of_job = {name: options.pop(name, None) for name in OF_JOBS}
+        """Return the task with other options: Django's own, JOB_OPTIONS and TIME_LIMITS.
+
+        None switches a time limit off, and leaves any other option as it is.
+        """
+        of_job = {name: options.pop(name, None) for name in JOB_OPTIONS}
         changes = {name: value for name, value in of_job.items() if value is not None}
         if given := {
             name: options.pop(name) for name in TIME_LIMITS if name in options
@@ -136,15 +139,15 @@ def _check_time_limits(timeout: Any = None, expires: Any = None) -> None:
 
 # All options but those of single jobs: they say how jobs are run. A function has one set of them,
 # since a job's row names the function alone.
-OF_RUNS = tuple(
+TASK_OPTIONS = tuple(
     option.name
     for option in fields(LeaseTask)[len(fields(Task)) :]
-    if option.name not in (*OF_JOBS, "time_limits")
+    if option.name not in (*JOB_OPTIONS, "time_limits")
 )
 # Options that OPTIONS of a backend may set for all of its tasks.
-FOR_ALL = frozenset({"max_attempts", *OF_RUNS} - {"aliases", "schedule"})
+BACKEND_OPTIONS = frozenset({"max_attempts", *TASK_OPTIONS} - {"aliases", "schedule"})
 # All keys that OPTIONS of a backend may have.
-KNOWN = FOR_ALL | {"database"}
+KNOWN = BACKEND_OPTIONS | {"database"}
 
 
 def options_of(
@@ -158,7 +161,7 @@ def options_of(
     Raises TypeError or ValueError for an option that can't be.
     """
     options: dict[str, Any] = {}
-    for name in ("max_attempts", "dedup", "concurrency", "rate", *OF_RUNS):
+    for name in ("max_attempts", "dedup", "concurrency", "rate", *TASK_OPTIONS):
         left_out = INHERIT if name in TIME_LIMITS else None
         value = getattr(task, name, left_out)
         if value is left_out:
@@ -192,7 +195,7 @@ def difference(task: "Task[..., Any]", known: "Task[..., Any]") -> str | None:
     """Return the option of runs by which two tasks of one function differ, if one does."""
     names = ["takes_context"]
     if isinstance(task, LeaseTask) and isinstance(known, LeaseTask):
-        names += OF_RUNS
+        names += TASK_OPTIONS
     for name in names:
         if getattr(task, name) != getattr(known, name):
             return name
@@ -249,7 +252,7 @@ def _of_options(options: Any, where: str) -> Iterator[CheckMessage]:
             f"{where} has the unknown key {name!r}.",
             hint or f"There are {', '.join(sorted(KNOWN))}.",
         )
-    for name in FOR_ALL & options.keys():
+    for name in BACKEND_OPTIONS & options.keys():
         try:
             TaskOptions(name=where, func=lambda: None, **{name: options[name]})
         except (TypeError, ValueError) as error:

@@ -99,9 +99,11 @@ class Admission:
         """Whether the transaction is to end now, so that another claim gets what it has locked."""
         return len(self._busy) > self._busy_before
 
-    def steps_of(self, steps: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-        """Yield the steps of the claim until it gives way."""
-        return takewhile(lambda _: not self.gives_way, steps)
+    def until_it_gives_way(
+        self, targets: list[dict[str, Any]]
+    ) -> Iterator[dict[str, Any]]:
+        """Yield the targets of the claim, and stop once it gives way."""
+        return takewhile(lambda _: not self.gives_way, targets)
 
     def admit(
         self, found: list[db.ClaimedRow], most: int

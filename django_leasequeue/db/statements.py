@@ -263,20 +263,20 @@ def lanes_and_lines(
 
 
 def claim(
-    rows: QuerySet[Any], limit: int, steps: Sequence[Mapping[str, Any]]
+    rows: QuerySet[Any], limit: int, targets: Sequence[Mapping[str, Any]]
 ) -> list[ClaimedRow]:
     """Start up to `limit` due jobs without a key, all or none; return them in no particular order.
 
-    For a table of which the lanes say that no job has a key. `steps`: for each lane, one after the
-    other, the values of the statement by name. Rows that another session has locked are passed
+    For a table of which the lanes say that no job has a key. `targets`: the statement's
+    parameters for each lane, in claim order. Rows that another session has locked are passed
     over where the server can do that.
     """
-    needs_no_block = len(steps) == 1 and _sees_newest(
+    needs_no_block = len(targets) == 1 and _sees_newest(
         transaction.get_connection(rows.db)
     )
     found: list[ClaimedRow] = []
     with contextlib.nullcontext() if needs_no_block else write_transaction(rows):
-        for values in steps:
+        for values in targets:
             if left := limit - len(found):
                 found += _claimed(rows, "CLAIM", {**values, "limit": left})
     return found
@@ -285,7 +285,7 @@ def claim(
 def claim_only_lane(
     rows: QuerySet[Any],
     limit: int,
-    step: Mapping[str, Any],
+    target: Mapping[str, Any],
     queues: Sequence[str] | None,
 ) -> list[ClaimedRow]:
     """Do as claim() for one lane, if the same statement finds that no other of `queues` is due.
@@ -297,13 +297,15 @@ def claim_only_lane(
     if connection.vendor != "postgresql" or not is_read_committed(connection):
         return []
     name = "CLAIM_ONLY_LANE_OF_QUEUES" if queues else "CLAIM_ONLY_LANE"
-    return _claimed(rows, name, {**step, "limit": limit, "queues": list(queues or ())})
+    return _claimed(
+        rows, name, {**target, "limit": limit, "queues": list(queues or ())}
+    )
 
 
 def claim_chosen(
     rows: QuerySet[Any],
     limit: int,
-    steps: Iterable[Mapping[str, Any]],
+    targets: Iterable[Mapping[str, Any]],
     admit: Admit,
     *,
     unwritable: Iterable[int] = (),
@@ -315,7 +317,7 @@ def claim_chosen(
     they will be once started, and returns those to start and whether to lock more jobs and ask
     again. It may change the rows of the others.
 
-    `steps`: as for claim(). One with an `id` is for that job instead of a lane; its
+    `targets`: as for claim(). One with an `id` is for that job instead of a lane; its
     `even_if_not_due` says whether to start the job before its time. `unwritable`: ids of jobs to
     pass over. `at_once`: how many jobs the worker starts at once; limited jobs are among these.
     """
@@ -323,7 +325,7 @@ def claim_chosen(
     passed = _ids(unwritable, connection)
     started: list[ClaimedRow] = []
     with write_transaction(rows):
-        for values in steps:
+        for values in targets:
             name = "LOCK_ONE" if "id" in values else "LOCK_DUE"
             most = limit
             if values.get("limited"):

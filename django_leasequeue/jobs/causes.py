@@ -18,7 +18,7 @@ from django_leasequeue import db
 from django_leasequeue.clock import local_time, with_isoformat
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import changes
-from django_leasequeue.jobs.queues import takes
+from django_leasequeue.jobs.queues import accepts
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 
@@ -114,12 +114,12 @@ class JobView:
         return len(self.live) <= MOST_WORKERS
 
     @cached_property
-    def takers(self) -> list[AvailableWorker]:
+    def workers(self) -> list[AvailableWorker]:
         """The live workers that take the job's queue."""
         return [
             AvailableWorker(name, tasks)
             for name, queues, exclude, tasks in self.live
-            if takes(queues, exclude, self.row["queue"])
+            if accepts(queues, exclude, self.row["queue"])
         ]
 
     def pause(self) -> dict[str, Any] | None:
@@ -134,7 +134,7 @@ class JobView:
         return model.objects.using(self.rows.db)
 
 
-def look(rows: QuerySet[Any], pk: Any) -> JobView | None:
+def read_view(rows: QuerySet[Any], pk: Any) -> JobView | None:
     """Read the job's row, without its wide columns; None if it is not there."""
     fields = rows.model._meta.concrete_fields
     columns = [one.attname for one in fields if one.attname not in _WIDE]
@@ -146,9 +146,9 @@ def look(rows: QuerySet[Any], pk: Any) -> JobView | None:
 # Causes of a job that has ended
 
 
-def causes_of_ended(seen: JobView) -> list[Cause]:
+def causes_of_ended(view: JobView) -> list[Cause]:
     """Return how and when a finished job has ended."""
-    row = seen.row
+    row = view.row
     data = {"at": row["finished_at"], "worker": row["worker"]}
     words = {"at": local_time(row["finished_at"])}
     match row["status"]:
@@ -240,25 +240,25 @@ def first_line(text: str) -> str:
 # Causes of a job that no worker can take
 
 
-def causes_of_no_worker(seen: JobView) -> list[Cause]:
+def causes_of_no_worker(view: JobView) -> list[Cause]:
     """Return why no worker can take the job: its database, the workers' queues or their tasks."""
     found = []
-    if not db.takes_writes(seen.rows.db):
+    if not db.takes_writes(view.rows.db):
         sentence = _(
             "The database takes no writes now (it is read-only, as in maintenance or after a "
             "failover), so no worker can take a job."
         )
-        found.append(Cause(Kind.READ_ONLY, sentence, {"database": seen.rows.db}))
-    if seen.takers:
-        return found + _task_missing(seen)
-    if seen.all_live:
-        found.append(_not_taken(seen))
+        found.append(Cause(Kind.READ_ONLY, sentence, {"database": view.rows.db}))
+    if view.workers:
+        return found + _task_missing(view)
+    if view.all_live:
+        found.append(_no_worker(view))
     return found
 
 
-def _not_taken(seen: JobView) -> Cause:
+def _no_worker(view: JobView) -> Cause:
     """Return that no live worker takes the queue, or that none is alive."""
-    queue, count = seen.row["queue"], len(seen.live)
+    queue, count = view.row["queue"], len(view.live)
     data = {"queue": queue, "workers": count}
     if not count:
         sentence = _(
@@ -276,22 +276,22 @@ def _not_taken(seen: JobView) -> Cause:
     return Cause(Kind.QUEUE_NOT_TAKEN, sentence % data, data)
 
 
-def _task_missing(seen: JobView) -> list[Cause]:
+def _task_missing(view: JobView) -> list[Cause]:
     """Return that no worker of the queue has the job's task, if so."""
-    task, takers = seen.row["task"], seen.takers
-    if any(has(taker.tasks, [task]) for taker in takers) or not seen.all_live:
+    task, workers = view.row["task"], view.workers
+    if any(has(worker.tasks, [task]) for worker in workers) or not view.all_live:
         return []
     # Their rows name no aliases.
-    if any(has(taker.tasks, [_main_name(task)]) for taker in takers):
+    if any(has(worker.tasks, [_main_name(task)]) for worker in workers):
         return []
     sentence = ngettext(
         "The %(workers)d live worker that takes its queue has no task “%(task)s”: it runs "
         "older or other code.",
         "The %(workers)d live workers that take its queue have no task “%(task)s”: they run "
         "older or other code.",
-        len(takers),
+        len(workers),
     )
-    data = {"task": task, "workers": len(takers)}
+    data = {"task": task, "workers": len(workers)}
     return [Cause(Kind.TASK_MISSING, sentence % data, data)]
 
 

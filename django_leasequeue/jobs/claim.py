@@ -15,21 +15,21 @@ A claim skips a job that is due if
 
 - its queue is paused (LANES in db/postgresql.py, mysql.py, sqlite.py), or not one of the
   worker's (_claim, by QueueSelection.rank);
-- it waits for a group, or for a slot of its concurrency key: `blocked` in the row, which
-  jobs/insert.py, concurrency/admission.py and concurrency/slots.py set; it ends once jobs/groups.py
-  or concurrency/slots.py has looked;
+- `blocked` in its row says that it waits for a group, for predecessors, for a slot or for its turn
+  in a line (states.py has the values); jobs/groups.py, jobs/followers.py, concurrency/slots.py
+  and concurrency/lines.py end those waits;
 - it has expired (_NOT_EXPIRED in the statements);
 - it is solo and the claim is for others, or the reverse (worker/child/loop.py, SoloPolicy);
 - the claim reaches its limit before it (worker/child/executor.py, Executor.room), or reads no
   further past jobs that must wait (claim_chosen in db/statements.py);
 - another transaction has its row locked (SKIP LOCKED in the statements), or the database refused
-  to change the row within the last minute (db/locks.py), or to change so many before it
+  to change the row within the last minute (db/locks.py), or over 100 refused rows precede it
   (_around_refusals);
 - its key has no free slot, or only one for an earlier job, or another claim has the key locked
   (concurrency/admission.py);
 - it is limited, and one of its limits has no room for it (concurrency/lines.py); or it is, or comes
   after, a limited job that the worker could not start at once (claim_chosen);
-- it has a key and came after the look for lanes, which found none: the next claim sees it;
+- it has a key, and was dispatched after this claim had seen no job with one;
 - the answer to the last claim was lost: then this one returns only what that one took.
 
 No claim is sent while the process is full, has had its share of --stop-after or --max-jobs, stops,
@@ -149,9 +149,9 @@ def _claim_likely(
     if db.unwritable_jobs(rows.db):
         return []
     sent_at = clock.now()
-    wanted = None if selection.takes_all else selection.named
+    wanted = None if selection.accepts_all else selection.named
     try:
-        found = db.claim_only_lane(rows, limit, _step(lane, token, worker), wanted)
+        found = db.claim_only_lane(rows, limit, _target(lane, token, worker), wanted)
     except Error as error:
         if not db.is_refusal(error, transaction.get_connection(rows.db)):
             raise
@@ -170,7 +170,7 @@ def _claim(
     at_once: int | None,
 ) -> Claim:
     sent_at = clock.now()
-    wanted = None if selection.takes_all else selection.named
+    wanted = None if selection.accepts_all else selection.named
     seen, line_due_in = db.lanes_and_lines(rows, wanted)
     moved = line_due_in is not None and line_due_in <= 0 and lines.advance_due(rows)
     if moved:
@@ -188,17 +188,17 @@ def _claim(
     # If nothing is due, no lock is taken and no transaction opened.
     if not due:
         return Claim([], min(waits, default=None), solo_due, moved_lines=moved)
-    steps = [_step(lane, token, worker) for lane in due]
+    targets = [_target(lane, token, worker) for lane in due]
     only_lane = None
     unwritable = db.unwritable_jobs(rows.db)
     try:
         if due[0].any_keyed or unwritable or any(lane.limited for lane in due):
-            found, admission = _take_chosen(
-                rows, limit, steps, unwritable, at_once=at_once
+            found, admission = _claim_chosen(
+                rows, limit, targets, unwritable, at_once=at_once
             )
             keyed, moved = admission.saw_keys, moved or admission.moved_lines
         else:
-            found, keyed = db.claim(rows, limit, steps), False
+            found, keyed = db.claim(rows, limit, targets), False
             if sum(lane.due_in <= 0 or lane.limited for lane in seen) == 1:
                 only_lane = due[0]
     except Error as error:
@@ -206,17 +206,17 @@ def _claim(
             raise
         if at_once is not None and any(lane.limited for lane in due):
             limit = min(limit, at_once)
-        found, keyed = _around_refusals(rows, limit, steps, unwritable), False
+        found, keyed = _around_refusals(rows, limit, targets, unwritable), False
     if expired and not found and not keyed:
         # An expired job without a planned check, as from a fixture, would stay due for ever.
-        for step in steps:
-            heads = _due(rows, step, unwritable).values_list("pk", "expires_at")
+        for target in targets:
+            heads = _due(rows, target, unwritable).values_list("pk", "expires_at")
             if ids := [pk for pk, at in heads[: expiry.ROWS] if at is not None]:
                 expiry.cancel_among(rows, ids)
     if unwritable and not found:
         # These are left alone, so they must not count as due.
         waits = [wait for wait in waits if wait > 0]
-        waits += [0.0 for step in steps if _due(rows, step, unwritable).exists()]
+        waits += [0.0 for target in targets if _due(rows, target, unwritable).exists()]
     claimed = _jobs(found, selection, token, worker, sent_at)
     due_in = min(waits, default=None)
     return Claim(
@@ -224,8 +224,8 @@ def _claim(
     )
 
 
-def _step(lane: db.Lane, token: UUID, worker: str) -> dict[str, Any]:
-    """Return the values of the statements that claim jobs of this lane."""
+def _target(lane: db.Lane, token: UUID, worker: str) -> dict[str, Any]:
+    """Return a lane as the target of a claim: the parameters of its statements."""
     return {
         "queue": lane.queue,
         "priority": lane.priority,
@@ -243,34 +243,36 @@ def _written(token: UUID, worker: str, queue: str) -> dict[str, Any]:
 def _around_refusals(
     rows: QuerySet[Any],
     limit: int,
-    steps: list[dict[str, Any]],
+    targets: list[dict[str, Any]],
     unwritable: list[int],
 ) -> list[db.ClaimedRow]:
     """Take jobs one by one, without those that the database refuses to change."""
     found: list[db.ClaimedRow] = []
 
-    def take(step: dict[str, Any], pk: int) -> bool:
-        some, _ = _take_chosen(rows, 1, [{**step, "id": pk, "even_if_not_due": False}])
+    def take(target: dict[str, Any], pk: int) -> bool:
+        some, _ = _claim_chosen(
+            rows, 1, [{**target, "id": pk, "even_if_not_due": False}]
+        )
         found.extend(some)
         return len(found) < limit
 
     # All or none, so that a repeated claim knows which jobs it took.
     with db.write_transaction(rows):
-        for step in steps:
+        for target in targets:
             if len(found) < limit:
-                ids = _due(rows, step, unwritable)[: limit + _REFUSALS]
-                db.around_refusals(rows, ids, partial(take, step))
+                ids = _due(rows, target, unwritable)[: limit + _REFUSALS]
+                db.around_refusals(rows, ids, partial(take, target))
     return found
 
 
 def _due(
-    rows: QuerySet[Any], step: dict[str, Any], unwritable: list[int]
+    rows: QuerySet[Any], target: dict[str, Any], unwritable: list[int]
 ) -> QuerySet[Any]:
     """Return the ids of a lane's due jobs, in order."""
-    lane = {name: step[name] for name in ("suspect", "queue", "priority")}
+    lane = {name: target[name] for name in ("suspect", "queue", "priority")}
     lane |= (
         {"blocked": LIMITED, "limits__isnull": False}
-        if step["limited"]
+        if target["limited"]
         else {"blocked": 0}
     )
     due = rows.filter(status=Status.PENDING, run_at__lte=db.DatabaseNow(), **lane)
@@ -298,22 +300,22 @@ def _claim_job(
     queue = rows.filter(pk=pk).values_list("queue", flat=True).first()
     if queue is None:
         return None
-    step = {"id": pk, "even_if_not_due": True, **_written(token, worker, queue)}
-    found, _ = _take_chosen(rows, 1, [step], marking=False)
+    target = {"id": pk, "even_if_not_due": True, **_written(token, worker, queue)}
+    found, _ = _claim_chosen(rows, 1, [target], marking=False)
     claimed = _jobs(found, QueueSelection(), token, worker, sent_at)
     return claimed[0] if claimed else None
 
 
-def _take_chosen(
+def _claim_chosen(
     rows: QuerySet[Any],
     limit: int,
-    steps: list[dict[str, Any]],
+    targets: list[dict[str, Any]],
     unwritable: Iterable[int] = (),
     marking: bool = True,
     at_once: int | None = None,
 ) -> tuple[list[db.ClaimedRow], Admission]:
     """Take jobs that no limit holds back; return them, and the admission that has decided."""
-    busy = set[int]() if any(step.get("limited") for step in steps) else None
+    busy = set[int]() if any(target.get("limited") for target in targets) else None
     while True:
         admission = Admission(rows, marking, busy)
         admit = admission.admit
@@ -321,7 +323,7 @@ def _take_chosen(
             found = db.claim_chosen(
                 rows,
                 limit,
-                admission.steps_of(steps),
+                admission.until_it_gives_way(targets),
                 admit,
                 unwritable=unwritable,
                 at_once=at_once,
@@ -373,7 +375,7 @@ def _end_overdue(rows: QuerySet[Any], selection: QueueSelection) -> bool:
 
     One statement if there is nothing to do.
     """
-    if selection.takes_all:
+    if selection.accepts_all:
         chosen = ~Q(queue__in=selection.exclude) if selection.exclude else Q()
     else:
         chosen = Q(queue__in=selection.named)

@@ -45,7 +45,7 @@ class QueueSelection:
         return cls(_names(queues), frozenset(_names(exclude)))
 
     @property
-    def takes_all(self) -> bool:
+    def accepts_all(self) -> bool:
         """Whether queues that are not named are taken too."""
         return ALL in self.queues
 
@@ -60,10 +60,10 @@ class QueueSelection:
             return None
         if queue in self.queues:
             return self.queues.index(queue)
-        return self.queues.index(ALL) if self.takes_all else None
+        return self.queues.index(ALL) if self.accepts_all else None
 
 
-def takes(queues: Any, exclude: Any, queue: str) -> bool:
+def accepts(queues: Any, exclude: Any, queue: str) -> bool:
     """Whether a worker whose row has these queues takes this one; yes if they can't be read."""
     try:
         return QueueSelection(tuple(queues), frozenset(exclude)).rank(queue) is not None
@@ -73,7 +73,7 @@ def takes(queues: Any, exclude: Any, queue: str) -> bool:
 
 def shortest_lease(selection: QueueSelection) -> float:
     """Return the shortest lease that a job of these queues may have, in seconds."""
-    own = raw_queues() if selection.takes_all else ()
+    own = raw_queues() if selection.accepts_all else ()
     # A queue without settings of its own has the project's lease, as "" has.
     return min(
         conf.lease(queue) for queue in {"", *selection.named, *own} - selection.exclude

@@ -23,7 +23,7 @@ from django_leasequeue.jobs.causes import (
     causes_of_no_worker,
     in_short,
     last_error,
-    look,
+    read_view,
 )
 from django_leasequeue.states import (
     AWAITS_JOBS,
@@ -37,7 +37,7 @@ from django_leasequeue.states import (
 from django_leasequeue.tasks import registry
 
 # Jobs ahead of a job that are counted; where there are more, the answer says only that.
-MOST = 1000
+MOST_AHEAD = 1000
 # Jobs with slots that are named.
 MOST_NAMED = 10
 # Jobs of the group that are counted.
@@ -51,16 +51,16 @@ def why(rows: QuerySet[Any], pk: Any) -> list[Cause]:
     large the tables are: each uses an index, and none waits for a lock. A limited job takes one
     more for its rates, and two for each concurrency key.
     """
-    seen = look(rows, pk)
-    if seen is None:
+    view = read_view(rows, pk)
+    if view is None:
         return [_gone(rows, pk)]
-    status = seen.row["status"]
+    status = view.row["status"]
     if status in FINAL:
-        return causes_of_ended(seen)
+        return causes_of_ended(view)
     if status == Status.RUNNING:
-        return causes_of_running(seen)
+        return causes_of_running(view)
     if status == Status.PENDING:
-        return _with_expiry(seen)
+        return _with_expiry(view)
     sentence = _("Its status is “%(status)s”, which this release does not know.")
     data = {"status": status}
     return [Cause(Kind.UNKNOWN_STATUS, sentence % data, data)]
@@ -78,33 +78,33 @@ def _gone(rows: QuerySet[Any], pk: Any) -> Cause:
 # Pending: it waits for its time, its queue, a slot, a group, a worker, or its turn
 
 
-def causes_of_pending(seen: JobView) -> list[Cause]:
+def causes_of_pending(view: JobView) -> list[Cause]:
     """Return all that holds a pending job back, its own time first."""
-    row = seen.row
+    row = view.row
     is_due = row["run_at"] <= row["now"]
     found = [] if is_due else [_later(row)]
-    found += [*_paused(seen), *_awaits_slot(seen), *_awaits_group(seen)]
-    found += _awaits_jobs(seen)
-    found += _awaits_limits(seen) if is_due else []
-    found += [*causes_of_no_worker(seen), *_solo(row)]
+    found += [*_paused(view), *_awaits_slot(view), *_awaits_group(view)]
+    found += _awaits_jobs(view)
+    found += _awaits_limits(view) if is_due else []
+    found += [*causes_of_no_worker(view), *_solo(row)]
     if not is_due or any(cause.kind is not Kind.RUNS_ALONE for cause in found):
         return found
-    return [*found, _place(seen)]
+    return [*found, _position_in_queue(view)]
 
 
-def _with_expiry(seen: JobView) -> list[Cause]:
+def _with_expiry(view: JobView) -> list[Cause]:
     """Return that a pending job has expired; else what holds it back, and when it expires."""
-    at = seen.row["expires_at"]
-    if at is None or seen.row["started_at"] is not None:
-        return causes_of_pending(seen)
+    at = view.row["expires_at"]
+    if at is None or view.row["started_at"] is not None:
+        return causes_of_pending(view)
     words, data = {"at": local_time(at)}, {"at": at}
-    if at <= seen.row["now"]:
+    if at <= view.row["now"]:
         sentence = _(
             "It expired at %(at)s and can't start any more. A worker will mark it as cancelled."
         )
         return [Cause(Kind.EXPIRED, sentence % words, data)]
     sentence = _("It expires at %(at)s unless it has started by then.")
-    return [*causes_of_pending(seen), Cause(Kind.EXPIRES, sentence % words, data)]
+    return [*causes_of_pending(view), Cause(Kind.EXPIRES, sentence % words, data)]
 
 
 def _later(row: dict[str, Any]) -> Cause:
@@ -142,13 +142,13 @@ def _is_of_last_run(row: dict[str, Any], at: str) -> bool:
         return False
 
 
-def _paused(seen: JobView) -> list[Cause]:
-    pause = seen.pause()
+def _paused(view: JobView) -> list[Cause]:
+    pause = view.pause()
     if pause is None:
         return []
     at, by, reason = pause["paused_at"], pause["paused_by"], pause["reason"]
-    data = {"queue": seen.row["queue"], "at": at, "by": by, "reason": reason}
-    words = {"queue": seen.row["queue"], "at": local_time(at), "by": by, "why": reason}
+    data = {"queue": view.row["queue"], "at": at, "by": by, "reason": reason}
+    words = {"queue": view.row["queue"], "at": local_time(at), "by": by, "why": reason}
     sentence = _("Its queue “%(queue)s” is paused since %(at)s.")
     if by:
         sentence = _("Its queue “%(queue)s” is paused since %(at)s, by %(by)s.")
@@ -158,12 +158,12 @@ def _paused(seen: JobView) -> list[Cause]:
     return [Cause(Kind.QUEUE_PAUSED, text, data)]
 
 
-def _awaits_slot(seen: JobView) -> list[Cause]:
+def _awaits_slot(view: JobView) -> list[Cause]:
     """Return that it waits for a slot of its concurrency key, and which jobs have them, if so."""
-    if seen.row["blocked"] != AWAITS_SLOT:
+    if view.row["blocked"] != AWAITS_SLOT:
         return []
-    key, limit = seen.row["concurrency_key"], seen.row["concurrency_limit"] or 1
-    return [_no_slot(key, limit, slots.holders(seen.rows, key))]
+    key, limit = view.row["concurrency_key"], view.row["concurrency_limit"] or 1
+    return [_no_slot(key, limit, slots.holders(view.rows, key))]
 
 
 def _no_slot(key: str, limit: int, jobs: list[int]) -> Cause:
@@ -191,12 +191,12 @@ def _no_slot(key: str, limit: int, jobs: list[int]) -> Cause:
     return Cause(Kind.BLOCKED, sentence % words, data)
 
 
-def _awaits_limits(seen: JobView) -> list[Cause]:
+def _awaits_limits(view: JobView) -> list[Cause]:
     """Return each limit of a limited job that allows no start now, or that others come first."""
-    if seen.row["blocked"] not in (LIMITED, AWAITS_TURN):
+    if view.row["blocked"] not in (LIMITED, AWAITS_TURN):
         return []
-    limits, found = read_limits(seen.row["limits"]), []
-    for rate, opens in lines.used_up_rates(seen.rows, limits).items():
+    limits, found = read_limits(view.row["limits"]), []
+    for rate, opens in lines.used_up_rates(view.rows, limits).items():
         sentence = ngettext(
             "It waits for its rate limit “%(key)s”: at most %(limit)d job starts in %(per)s s. "
             "The next start is allowed at %(at)s.",
@@ -208,9 +208,9 @@ def _awaits_limits(seen: JobView) -> list[Cause]:
         words = data | {"per": f"{rate.per:.12g}", "at": local_time(opens)}
         found.append(Cause(Kind.RATE_LIMITED, sentence % words, data))
     for key, limit, per in limits:
-        if per is None and len(jobs := slots.holders(seen.rows, key)) >= limit:
+        if per is None and len(jobs := slots.holders(view.rows, key)) >= limit:
             found.append(_no_slot(key, limit, jobs))
-    if not found and seen.row["blocked"] == AWAITS_TURN:
+    if not found and view.row["blocked"] == AWAITS_TURN:
         sentence = _(
             "Its limits allow a start now. It waits for a worker, or for jobs before it in line."
         )
@@ -218,14 +218,14 @@ def _awaits_limits(seen: JobView) -> list[Cause]:
     return found
 
 
-def _awaits_group(seen: JobView) -> list[Cause]:
+def _awaits_group(view: JobView) -> list[Cause]:
     """Return that it waits for a group, and how many of its jobs are left, if so."""
-    if seen.row["blocked"] not in GROUP_WAITS:
+    if view.row["blocked"] not in GROUP_WAITS:
         return []
-    mine = seen.rows.filter(pk=seen.row["id"]).order_by()
+    mine = view.rows.filter(pk=view.row["id"]).order_by()
     group = mine.values_list("group_wait__group", flat=True).first()
     unfinished = [Status.PENDING, Status.RUNNING]
-    left = seen.rows.filter(group=group, status__in=unfinished).order_by()
+    left = view.rows.filter(group=group, status__in=unfinished).order_by()
     count = left[: MOST_COUNTED + 1].count() if group is not None else 0
     data = {"group": group, "left": min(count, MOST_COUNTED)}
     if count > MOST_COUNTED:
@@ -247,12 +247,12 @@ def _awaits_group(seen: JobView) -> list[Cause]:
     return [Cause(Kind.AWAITS_GROUP, sentence % data, data)]
 
 
-def _awaits_jobs(seen: JobView) -> list[Cause]:
+def _awaits_jobs(view: JobView) -> list[Cause]:
     """Return that it waits for the jobs that it follows, and how many are left, if so."""
-    row = seen.row
+    row = view.row
     if row["blocked"] != AWAITS_JOBS:
         return []
-    [found] = followers.progress_of(seen.rows, {row["id"]: row["claims"]}).values()
+    [found] = followers.progress_of(view.rows, {row["id"]: row["claims"]}).values()
     failed = found.failure and found.failure[0]
     data = {"left": found.left, "job": found.first_left, "failed": failed}
     if failed:
@@ -287,17 +287,17 @@ def _solo(row: dict[str, Any]) -> list[Cause]:
     return [Cause(Kind.RUNS_ALONE, sentence % {"count": row["recoveries"]}, data)]
 
 
-def _place(seen: JobView) -> Cause:
+def _position_in_queue(view: JobView) -> Cause:
     """Return how many jobs of its queue are claimed before it, if nothing else holds it back."""
-    count = count_ahead(seen)
-    takers = sorted(taker.name for taker in seen.takers)
+    count = count_ahead(view)
+    workers = sorted(worker.name for worker in view.workers)
     data = {
-        "ahead": min(count, MOST),
-        "more": count > MOST,
-        "workers": takers[:50],
+        "ahead": min(count, MOST_AHEAD),
+        "more": count > MOST_AHEAD,
+        "workers": workers[:50],
     }
-    words = {"count": min(count, MOST), "workers": len(takers)}
-    if count > MOST:
+    words = {"count": min(count, MOST_AHEAD), "workers": len(workers)}
+    if count > MOST_AHEAD:
         sentence = _("It waits behind more than %(count)d earlier jobs of its queue.")
         return Cause(Kind.BEHIND, sentence % words, data)
     if count:
@@ -313,26 +313,26 @@ def _place(seen: JobView) -> Cause:
         "job.",
         "It is next in its queue, which has %(workers)d live workers. If it does not start, they "
         "are busy or died within the last minute, or an open transaction has locked the job.",
-        len(takers),
+        len(workers),
     )
     return Cause(Kind.NEXT, sentence % words, data)
 
 
-def count_ahead(seen: JobView) -> int:
-    """Return how many due jobs of its queue are claimed before it, at most MOST + 1.
+def count_ahead(view: JobView) -> int:
+    """Return how many due jobs of its queue are claimed before it, at most MOST_AHEAD + 1.
 
     Three statements: the queue's lanes (see db.lanes), the due jobs of those with a higher
     priority, and the earlier jobs of the job's own lane. Three more if limited jobs are due.
     """
-    lanes = db.lanes(seen.rows, [seen.row["queue"]])
-    count = _count_ahead(seen, lanes, Q(blocked=0))
+    lanes = db.lanes(view.rows, [view.row["queue"]])
+    count = _count_ahead(view, lanes, Q(blocked=0))
     if any(lane.limited for lane in lanes):
-        count += _count_ahead(seen, lanes, Q(blocked=LIMITED, limits__isnull=False))
-    return min(count, MOST + 1)
+        count += _count_ahead(view, lanes, Q(blocked=LIMITED, limits__isnull=False))
+    return min(count, MOST_AHEAD + 1)
 
 
-def _count_ahead(seen: JobView, lanes: list[db.Lane], kind: Q) -> int:
-    row = seen.row
+def _count_ahead(view: JobView, lanes: list[db.Lane], kind: Q) -> int:
+    row = view.row
     above = [
         lane.priority
         for lane in lanes
@@ -343,32 +343,32 @@ def _count_ahead(seen: JobView, lanes: list[db.Lane], kind: Q) -> int:
     count = 0
     if above:
         count = _count_waiting(
-            seen, kind & Q(priority__in=above, run_at__lte=db.DatabaseNow())
+            view, kind & Q(priority__in=above, run_at__lte=db.DatabaseNow())
         )
-    if count > MOST:
+    if count > MOST_AHEAD:
         return count
     earlier = Q(run_at__lt=row["run_at"]) | Q(run_at=row["run_at"], pk__lt=row["id"])
     mine = Q(priority=row["priority"], run_at__lte=row["run_at"])
-    return count + _count_waiting(seen, kind & mine & earlier)
+    return count + _count_waiting(view, kind & mine & earlier)
 
 
-def _count_waiting(seen: JobView, condition: Q) -> int:
-    row, rows = seen.row, seen.rows
+def _count_waiting(view: JobView, condition: Q) -> int:
+    row, rows = view.row, view.rows
     waiting = rows.filter(
         status=Status.PENDING, suspect=row["suspect"], queue=row["queue"]
     )
     with db.force_index(rows, "leasequeue_claim"):
         found = waiting.filter(condition).order_by().values_list("pk", flat=True)
-        return len(found[: MOST + 1])
+        return len(found[: MOST_AHEAD + 1])
 
 
 # Running: which worker holds it, and what if its lease is past
 
 
-def causes_of_running(seen: JobView) -> list[Cause]:
+def causes_of_running(view: JobView) -> list[Cause]:
     """Return which worker has the lease, or why none has recovered the job yet."""
-    row = seen.row
-    is_live = row["worker"] in {name for name, *_rest in seen.live}
+    row = view.row
+    is_live = row["worker"] in {name for name, *_rest in view.live}
     data = {
         "worker": row["worker"],
         "until": row["processing_until"],
@@ -387,7 +387,7 @@ def causes_of_running(seen: JobView) -> list[Cause]:
             )
         return [
             Cause(Kind.RUNNING, held % words, data),
-            *_cancel_requested(seen),
+            *_cancel_requested(view),
             *_time_limit(row),
         ]
     past = _(
@@ -396,8 +396,8 @@ def causes_of_running(seen: JobView) -> list[Cause]:
     )
     return [
         Cause(Kind.LEASE_PAST, past % words, data),
-        *_cancel_requested(seen),
-        *causes_of_no_worker(seen),
+        *_cancel_requested(view),
+        *causes_of_no_worker(view),
     ]
 
 
@@ -413,8 +413,8 @@ def _time_limit(row: dict[str, Any]) -> list[Cause]:
     return [Cause(Kind.TIME_LIMIT, sentence % words, {"seconds": seconds})]
 
 
-def _cancel_requested(seen: JobView) -> list[Cause]:
-    at = seen.row["cancel_requested_at"]
+def _cancel_requested(view: JobView) -> list[Cause]:
+    at = view.row["cancel_requested_at"]
     if at is None:
         return []
     sentence = _(

@@ -5,7 +5,7 @@ not grow with the tables.
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field, fields
 from datetime import datetime
 from typing import Any, NamedTuple
@@ -15,7 +15,7 @@ from django.db.models import Case, F, OuterRef, Q, QuerySet, Subquery, When
 from django_leasequeue import db
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import scheduled
-from django_leasequeue.jobs.queues import takes
+from django_leasequeue.jobs.queues import accepts
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.models.job import GroupWait
 from django_leasequeue.models.worker import LIVE_FOR
@@ -93,7 +93,7 @@ class WorkerFigures(AsDict):
 
     def takes(self, queue: str) -> bool:
         """Whether it takes jobs of this queue."""
-        return takes(self.queues, self.exclude, queue)
+        return accepts(self.queues, self.exclude, queue)
 
     def as_dict(self) -> dict[str, Any]:
         """Return a JSON-serializable dict."""
@@ -164,10 +164,10 @@ def figures(
     found, more_workers = look_at_workers(using, MOST_WORKERS)
     live = [worker for worker in found if worker.is_live]
 
-    def takers(queue: str) -> int:
+    def count_workers(queue: str) -> int:
         return sum(worker.takes(queue) for worker in live)
 
-    looked = queues(using, takers, only, most)
+    looked = queues(using, count_workers, only, most)
     silent = {worker.name for worker in found if not worker.is_live}
     silent.update(job.worker for job in looked.running if job.lease_past)
     stranded = Counter(job.worker for job in looked.running if job.worker in silent)
@@ -211,11 +211,14 @@ class Looked(NamedTuple):
 
 
 def queues(
-    using: str, takes: Any, only: Collection[str] = (), most: int | None = None
+    using: str,
+    count_workers: Callable[[str], int],
+    only: Collection[str] = (),
+    most: int | None = None,
 ) -> Looked:
     """Look at the queues that have pending or running jobs, or are paused, by name.
 
-    `takes(name)`: how many live workers take a queue. `only`: these alone; () is the first
+    `count_workers(name)`: the live workers of a queue. `only`: these alone; () is the first
     `most`, or MOST_QUEUES.
     """
     rows = Job.objects.using(using).order_by()
@@ -260,7 +263,7 @@ def queues(
             blocked=blocked[name],
             running=running[name],
             oldest_ready=oldest.get(name),
-            workers=takes(name),
+            workers=count_workers(name),
             more=tuple(
                 which
                 for which, count in (

@@ -69,15 +69,15 @@ def _queues(
 ) -> Iterator[Metric]:
     """Yield the gauges of queues. Those in `known` get zeros while they are empty."""
 
-    def takers(queue: str) -> int:
+    def count_workers(queue: str) -> int:
         return sum(worker.takes(queue) for worker in live)
 
-    looked = current.queues(using, takers)
+    looked = current.queues(using, count_workers)
     values = {queue.name: queue.as_dict() for queue in looked.queues}
     # If some queues were left out, a missing one need not be empty.
     if not looked.more:
         for queue in known - {runs.OTHER} - values.keys():
-            values[queue] = {"workers": takers(queue)}
+            values[queue] = {"workers": count_workers(queue)}
     for field, (name, text) in _OF_QUEUE.items():
         family = GaugeMetricFamily(f"leasequeue_{name}", text, labels=["queue"])
         for queue in sorted(values):

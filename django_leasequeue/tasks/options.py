@@ -61,7 +61,7 @@ class TaskAdapter(Protocol):
     The class is in `backend`. `using`: the job's database alias.
     """
 
-    def taken(self, value: Any) -> Any:
+    def value_to_store(self, value: Any) -> Any:
         """Return a task's returned value as it is to be stored, or raise UnsupportedResult."""
         ...
 

@@ -122,7 +122,7 @@ def _listed(names: str | Iterable[str]) -> str:
 
 
 def _check_queues(selection: QueueSelection, using: str) -> None:
-    if selection.takes_all:
+    if selection.accepts_all:
         return
     unknown = unknown_queues(selection.named, Job.objects.using(using))
     if len(unknown) == len(selection.named):

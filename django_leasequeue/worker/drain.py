@@ -226,6 +226,6 @@ def _paused(options: WorkerOptions) -> Q:
 
 def _selected(selection: QueueSelection) -> Q:
     excluded = Q(queue__in=sorted(selection.exclude))
-    if selection.takes_all:
+    if selection.accepts_all:
         return ~excluded
     return Q(queue__in=selection.named) & ~excluded

@@ -11,7 +11,7 @@ pytest.importorskip("django.tasks", reason="came with Django 6.0")
 
 from django.tasks import task_backends
 
-from django_leasequeue.backend.task import FOR_ALL, OF_JOBS, OF_RUNS
+from django_leasequeue.backend.task import BACKEND_OPTIONS, JOB_OPTIONS, TASK_OPTIONS
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
 from tests import documents
@@ -44,6 +44,6 @@ def test_the_snippets(settings):
 def test_the_options_are_named():
     options = TEXT.partition("## Options")[2].partition("\n## ")[0]
     assert {
-        name for name in (*OF_RUNS, *OF_JOBS) if f"`{name}`" not in options
+        name for name in (*TASK_OPTIONS, *JOB_OPTIONS) if f"`{name}`" not in options
     } == set()
-    assert {"max_attempts", *OF_RUNS} - {"schedule", "aliases"} == FOR_ALL
+    assert {"max_attempts", *TASK_OPTIONS} - {"schedule", "aliases"} == BACKEND_OPTIONS

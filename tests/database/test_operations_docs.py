@@ -124,7 +124,7 @@ def test_why(capsys):
 def test_table_of_causes():
     rows = documents.table("kind | the job | data", TEXT)
     assert [row[0].strip("`") for row in rows] == [kind.value for kind in Kind]
-    assert f"the first {why.MOST:,} are counted" in TEXT
+    assert f"the first {why.MOST_AHEAD:,} are counted" in TEXT
 
 
 def test_timeline(capsys):

@@ -569,7 +569,7 @@ def test_why(state):
     assert causes
     for statement in seen:
         assert not statement.scans, statement
-        assert statement.touched <= why.MOST * 2, statement
+        assert statement.touched <= why.MOST_AHEAD * 2, statement
 
 
 def test_figures(monkeypatch):

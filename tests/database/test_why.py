@@ -12,7 +12,7 @@ from django_leasequeue import jobs
 from django_leasequeue.clock import local_time
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import changes, why
-from django_leasequeue.jobs.causes import Cause, Kind, look
+from django_leasequeue.jobs.causes import Cause, Kind, read_view
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.models.worker import LIVE_FOR
 from django_leasequeue.outcomes import RetryLater, Snoozed
@@ -96,14 +96,14 @@ def test_no_row():
 
 def test_a_status_of_a_newer_release(monkeypatch):
     job = JobFactory()
-    real = look
+    real = read_view
 
     def newer(rows, pk):
         seen = real(rows, pk)
         seen.row["status"] = "parked"
         return seen
 
-    monkeypatch.setattr("django_leasequeue.jobs.why.look", newer)
+    monkeypatch.setattr("django_leasequeue.jobs.why.read_view", newer)
     assert only(job, Kind.UNKNOWN_STATUS).data == {"status": "parked"}
 
 
@@ -364,8 +364,8 @@ def test_behind_earlier_jobs(worker):
 
 
 def test_behind_more_than_are_counted(worker, monkeypatch):
-    monkeypatch.setattr(why, "MOST", 3)
-    monkeypatch.setattr("django_leasequeue.jobs.why.MOST", 3)
+    monkeypatch.setattr(why, "MOST_AHEAD", 3)
+    monkeypatch.setattr("django_leasequeue.jobs.why.MOST_AHEAD", 3)
     JobFactory.create_batch(4)
     cause = only(JobFactory(), Kind.BEHIND)
     assert cause.data["more"] and cause.data["ahead"] == 3

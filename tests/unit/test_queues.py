@@ -8,7 +8,7 @@ from django_leasequeue.jobs.queues import QueueSelection
 def test_default_takes_every_queue():
     """Without names a worker takes all queues, none before another."""
     selection = QueueSelection()
-    assert selection.takes_all
+    assert selection.accepts_all
     assert selection.rank("mail") == selection.rank("default") == 0
 
 
@@ -17,7 +17,7 @@ def test_order_is_as_listed():
     selection = QueueSelection.parse("urgent, mail,default")
     ranks = [selection.rank(queue) for queue in ("urgent", "mail", "default", "slow")]
     assert ranks == [0, 1, 2, None]
-    assert not selection.takes_all
+    assert not selection.accepts_all
 
 
 @pytest.mark.parametrize(

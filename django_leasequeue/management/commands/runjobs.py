@@ -404,7 +404,7 @@ def warn_of_unknown_queues(options: WorkerOptions) -> None:
     selection = options.selection
     if (
         options.drain
-        and not selection.takes_all
+        and not selection.accepts_all
         and len(unknown) == len(selection.named)
     ):
         raise CommandError(

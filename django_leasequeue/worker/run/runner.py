@@ -291,4 +291,6 @@ def value_to_store(call: Call, value: Any) -> Any:
             f"The task returned {what}. Make the task a plain function or `async def` that "
             "does the work before it returns."
         )
-    return value if call.task.adapter is None else call.task.adapter.taken(value)
+    return (
+        value if call.task.adapter is None else call.task.adapter.value_to_store(value)
+    )
