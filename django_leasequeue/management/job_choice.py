@@ -174,7 +174,7 @@ def add_filters(parser: ArgumentParser, *, limit: int) -> None:
     )
     parser.add_argument(
         "--limit",
-        type=_a_limit,
+        type=a_limit,
         default=limit,
         metavar="N",
         help=f"Maximum number of jobs, newest first. Default: {limit}.",
@@ -196,11 +196,11 @@ def a_time(text: str) -> datetime | timedelta:
     )
 
 
-def _a_limit(text: str) -> int:
-    number = int(text)
-    if number < 1:
-        raise ValueError
-    return number
+def a_limit(text: str) -> int:
+    """Return the value of a --limit, which every database must be able to count to."""
+    if not (text.isdecimal() and 1 <= int(text) <= 10**9):
+        raise ArgumentTypeError("must be at least 1 and at most 1,000,000,000")
+    return int(text)
 
 
 def add_ids(parser: ArgumentParser) -> None:

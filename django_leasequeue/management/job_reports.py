@@ -23,6 +23,7 @@ from django_leasequeue.jobs.causes import Kind, in_short, last_error
 from django_leasequeue.jobs.search import Search, State, state_of
 from django_leasequeue.management.job_choice import (
     Console,
+    a_limit,
     a_time,
     add_common,
     add_filters,
@@ -435,7 +436,7 @@ def add_stats_arguments(parser: ArgumentParser) -> None:
     )
     parser.add_argument(
         "--limit",
-        type=int,
+        type=a_limit,
         default=None,
         metavar="N",
         help="How many queues to show, sorted by name. Default: 100.",
@@ -446,8 +447,6 @@ def add_stats_arguments(parser: ArgumentParser) -> None:
 def show_stats(console: Console) -> str | None:
     """Print the figures."""
     asked = console.arguments
-    if asked["limit"] is not None and asked["limit"] < 1:
-        raise wrong("--limit must be at least 1.")
     found = figures(console.database, asked["window"], asked["queue"], asked["limit"])
     when = f"within {span(found.window)}"
     if asked["since"] is not None or asked["until"] is not None:

@@ -14,7 +14,7 @@ from django_leasequeue.exceptions import (
     UndiscoverableTask,
     UnknownTask,
 )
-from django_leasequeue.management.job_choice import Console, add_common
+from django_leasequeue.management.job_choice import Console, a_limit, add_common
 from django_leasequeue.management.terminal import (
     a_json,
     a_span,
@@ -71,7 +71,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     add("--search", metavar="TEXT", help="list: only names that contain this.")
     add(
         "--limit",
-        type=int,
+        type=a_limit,
         help=f"list: maximum number of schedules. Default: {_LISTED}; as JSON, all.",
     )
     add("--task", help="put: the name of the task.")
@@ -229,8 +229,6 @@ def _tell(console: Console, sentence: str, facts: dict[str, Any]) -> None:
 def _list(
     console: Console, rows: ScheduleQuerySet, search: str = "", limit: int | None = None
 ) -> None:
-    if limit is not None and limit < 1:
-        raise ValueError("--limit must be at least 1.")
     rows = rows.order_by("name").defer("args", "kwargs", "options", "former")
     if search:
         rows = rows.filter(name__contains=search)

@@ -787,7 +787,6 @@ def test_a_schedule_from_put_to_remove(jobs):
         ("put t --task=gone --every=1h", 2, "No task is registered"),
         ("put t --task=tests.tasks.add --cron=x", 2, "not a valid cron line"),
         ("put t --task=tests.tasks.add --every=1h --options=[]", 2, "JSON object"),
-        ("--limit=0", 2, "at least 1"),
     ],
 )
 def test_what_schedules_refuses(jobs, words, code, text):
@@ -798,6 +797,13 @@ def test_what_schedules_refuses(jobs, words, code, text):
 
 
 # --- All of them
+
+
+@pytest.mark.parametrize("verb", ["list", "stats", "schedules"])
+@pytest.mark.parametrize("limit", [0, -1, 10**23, "x"])
+def test_a_limit_out_of_range_is_a_usage_error(verb, limit):
+    with pytest.raises(CommandError, match="at least 1 and at most 1,000,000,000"):
+        call_command("jobs", verb, f"--limit={limit}")
 
 
 def test_one_database(jobs):
