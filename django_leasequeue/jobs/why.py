@@ -298,12 +298,12 @@ def _position_in_queue(view: JobView) -> Cause:
     }
     words = {"count": min(count, MOST_AHEAD), "workers": len(workers)}
     if count > MOST_AHEAD:
-        sentence = _("It waits behind more than %(count)d earlier jobs of its queue.")
+        sentence = _("It waits behind more than %(count)d jobs of its queue.")
         return Cause(Kind.BEHIND, sentence % words, data)
     if count:
         sentence = ngettext(
-            "It waits behind %(count)d earlier job of its queue.",
-            "It waits behind %(count)d earlier jobs of its queue.",
+            "It waits behind %(count)d job of its queue.",
+            "It waits behind %(count)d jobs of its queue.",
             count,
         )
         return Cause(Kind.BEHIND, sentence % words, data)

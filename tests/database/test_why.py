@@ -352,9 +352,7 @@ def test_behind_earlier_jobs(worker):
     assert only(first, Kind.NEXT).data["ahead"] == 0
     JobFactory(priority=5)
     JobFactory(priority=7)
-    assert only(first, Kind.BEHIND).sentence == (
-        "It waits behind 2 earlier jobs of its queue."
-    )
+    assert only(first, Kind.BEHIND).sentence == ("It waits behind 2 jobs of its queue.")
     second = JobFactory(run_at=first.run_at)
     assert only(second, Kind.BEHIND).data == {
         "ahead": 3,
@@ -369,7 +367,7 @@ def test_behind_more_than_are_counted(worker, monkeypatch):
     JobFactory.create_batch(4)
     cause = only(JobFactory(), Kind.BEHIND)
     assert cause.data["more"] and cause.data["ahead"] == 3
-    assert "more than 3 earlier" in cause.sentence
+    assert "more than 3 jobs" in cause.sentence
 
 
 def test_next(worker):
