@@ -333,6 +333,14 @@ def test_an_error_of_a_receiver_keeps_the_tick(before):
     assert read(schedule).last_tick is None and not Job.objects.exists()
 
 
+def test_a_tick_that_is_recorded_meanwhile_is_rolled_back(before):
+    # The row lock keeps other processes out, so the receiver writes in their place.
+    before(lambda tick, **_: Schedule.objects.update(last_tick=tick.at))
+    schedule = a_schedule(ago=STEP + HALF)
+    assert tick(schedule) is None
+    assert read(schedule).fired == 0 and not Job.objects.exists()
+
+
 # --- What goes wrong
 
 
