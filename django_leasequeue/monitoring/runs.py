@@ -3,7 +3,8 @@
 Rows of jobs are removed and run again, so a count of them would fall. Instead, each worker counts
 in memory and now and then inserts one row, a report. One worker at a time adds the reports to a
 few rows of sums and deletes them, in one transaction. Readers get sums and reports by one
-statement, so they see each run once.
+statement, so they see each run once. A worker that repeats a report after an error sends it as a
+Draft.
 """
 
 from collections import defaultdict
@@ -20,6 +21,7 @@ from django_leasequeue.models import Job, RunCount
 
 __all__ = [
     "BOUNDS",
+    "Draft",
     "RunStats",
     "store",
     "sum_reports",
@@ -30,7 +32,9 @@ __all__ = [
 # So many pairs of queue and task are counted by name; later ones are counted as OTHER.
 MOST_PAIRS = 500
 OTHER = "(other)"
-_REPORT, _TOTAL = "report", "total"
+_DRAFT, _REPORT, _TOTAL = "draft", "report", "total"
+# Seconds after which a draft is taken for that of a worker that is gone.
+_ABANDONED = 86400
 # By kind of sum, in seconds: the window that is read, and the period of one row.
 _WINDOWS = {"hour": (3600, 600), "day": (86400, 3600)}
 # Reports that are summed in one transaction.
@@ -44,6 +48,28 @@ Counts = dict[tuple[str, str], RunStats]
 def store(using: str, counts: Counts) -> None:
     """Store a report of these runs."""
     _rows(using).create(start=db.DatabaseNow(), counts=_as_stored(counts))
+
+
+class Draft:
+    """A report that counts once, however often `send()` fails or loses the database's answer.
+
+    A second insert of a report would count again if the first had been summed and deleted. So the
+    row is inserted as a draft, which nobody sums, and made a report once it is known to be there.
+    """
+
+    def __init__(self, using: str, counts: Counts) -> None:
+        self._rows = _rows(using)
+        self._row = RunCount(
+            kind=_DRAFT, start=db.DatabaseNow(), counts=_as_stored(counts)
+        )
+        self._is_inserted = False
+
+    def send(self) -> None:
+        """Store the report. Raises the database's errors; then call it again."""
+        if not self._is_inserted:
+            self._rows.bulk_create([self._row], ignore_conflicts=True)
+            self._is_inserted = True
+        self._rows.filter(pk=self._row.pk).update(kind=_REPORT)
 
 
 def totals(using: str) -> Counts:
@@ -95,6 +121,7 @@ def _sum_batch(rows: QuerySet[RunCount]) -> int:
         reports = list(rows.filter(kind=_REPORT).order_by("start")[:_BATCH])
         rows.filter(pk=_TOTAL).update(counts=_as_stored(_summed([total, *reports])))
         obsolete = Q(pk__in=[report.pk for report in reports])
+        obsolete |= Q(kind=_DRAFT, start__lt=db.DatabaseNow(-_ABANDONED))
         for kind, (window, period) in _WINDOWS.items():
             _add_to_periods(rows, reports, kind, period)
             obsolete |= Q(kind=kind, start__lt=db.DatabaseNow(-window - period))

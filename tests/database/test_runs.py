@@ -1,10 +1,12 @@
 """The times of runs in their rows, and the counts of runs."""
 
 from datetime import UTC, datetime, timedelta
+from unittest import mock
 
 import pytest
 from django.core.management import call_command
 from django.db import OperationalError, connection
+from django.db.models import QuerySet
 
 from django_leasequeue import db, history
 from django_leasequeue.models import Job, RunCount
@@ -103,25 +105,40 @@ def test_a_worker_counts_also_runs_that_leave_no_row(settings):
     assert not RunCount.objects.filter(kind="report").exists()
 
 
+@pytest.mark.parametrize("summed", [False, True])
 @pytest.mark.parametrize("arrives", [False, True])
-def test_a_report_that_failed_is_stored_once(arrives, monkeypatch):
+@pytest.mark.parametrize("send", ["bulk_create", "update"])
+def test_a_report_that_failed_is_counted_once(send, arrives, summed):
+    """Also if only the answer was lost, and another worker sums reports before the next try."""
     tasks.add.dispatch(1, 2)
     [job] = claim()
     job.seconds, counter = 1, RunCounter("default")
     counter.count([Run(job, None, None)])
-    insert = counter._rows.bulk_create
+    real = getattr(QuerySet, send)
 
     def fail(*args, **kwargs):
         if arrives:
-            insert(*args, **kwargs)
+            real(*args, **kwargs)
         raise OperationalError
 
-    monkeypatch.setattr(counter._rows, "bulk_create", fail)
-    with pytest.raises(OperationalError):
+    with mock.patch.object(QuerySet, send, fail), pytest.raises(OperationalError):
         counter.report()
-    monkeypatch.undo()
+    if summed:
+        runs.sum_reports("default")
     counter.report()
     assert counted() == {runs.OTHER: {"lost": 1}}
+
+
+def test_the_draft_of_a_killed_worker_is_not_counted_and_goes_after_a_day():
+    for hours in (25, 23):
+        report("killed")
+        new = RunCount.objects.filter(kind="report")
+        new.update(kind="draft", start=db.DatabaseNow(-hours * 3600))
+    report()
+    runs.sum_reports("default")
+    assert counted() == {"t": {"succeeded": 1}}
+    assert runs.task_times("default")[1].keys() == {"t"}
+    assert RunCount.objects.filter(kind="draft").count() == 1
 
 
 def test_old_runs_leave_the_windows_and_stay_in_the_totals():

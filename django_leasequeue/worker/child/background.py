@@ -17,7 +17,7 @@ from django.db.models import QuerySet
 from django_leasequeue import clock
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs.groups import GroupState
-from django_leasequeue.models import Duty, Job, RunCount, Tally
+from django_leasequeue.models import Duty, Job, Tally
 from django_leasequeue.monitoring import runs, trends
 from django_leasequeue.outcomes import NAMES
 from django_leasequeue.worker.child.runs import Run
@@ -278,12 +278,12 @@ class RunCounter(BackgroundThread):
 
     def __init__(self, database: str) -> None:
         super().__init__("leasequeue-counter")
-        self._rows: QuerySet[RunCount] = QuerySet(RunCount, using=database)
+        self._database = database
         self._bounded = TimeLimit(database)
         self._outage = DatabaseRetry("store the counts of runs", database)
         self._lock = threading.Lock()
         self._counts: runs.Counts = defaultdict(runs.RunStats)
-        self._unsent: RunCount | None = None
+        self._unsent: runs.Draft | None = None
 
     def count(self, ended: list[Run]) -> None:
         """Count runs whose outcomes are stored or refused, but no job that did not start."""
@@ -311,12 +311,10 @@ class RunCounter(BackgroundThread):
         with self._lock:
             counts, self._counts = self._counts, defaultdict(runs.RunStats)
         if counts:
-            stored: Any = [[*pair, one.as_stored()] for pair, one in counts.items()]
-            self._unsent = RunCount(start=DatabaseNow(), counts=stored)
+            self._unsent = runs.Draft(self._database, counts)
             self._send()
 
     def _send(self) -> None:
         if self._unsent is not None:
-            # The row is there already if only the answer to the last try was lost.
-            self._rows.bulk_create([self._unsent], ignore_conflicts=True)
+            self._unsent.send()
             self._unsent = None
