@@ -75,6 +75,12 @@ class WorkerOptions:
             )
         if self.suspects not in SOLO_CHOICES:
             raise WrongOption("suspects", f"must be one of {SOLO_CHOICES}.")
+        for name in ("queues", "exclude"):
+            text = getattr(self, name)
+            try:
+                text.encode()
+            except UnicodeEncodeError:
+                raise WrongOption(name, f"is not valid UTF-8: {text!r}.") from None
         QueueSelection.parse(self.queues, self.exclude)
 
     @property

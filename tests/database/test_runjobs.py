@@ -91,6 +91,11 @@ def drain_here(capsys):
         (["--shutdown-timeout=-1"], "--shutdown-timeout must be 0 or more seconds"),
         (["--queues=a,a"], "--queues and --exclude: A queue is named twice"),
         (["--queues=a", "--exclude=a"], "--queues and --exclude: Both taken and"),
+        (
+            ["--queues=a,caf\udce9", "--drain"],
+            r"--queues is not valid UTF-8: 'a,caf\\udce9'",
+        ),
+        (["--exclude=caf\udce9", "--drain"], "--exclude is not valid UTF-8"),
         (["--in-process", "--reload"], "--reload restarts child processes"),
         (["--in-process", "--processes=2"], "--processes=2 starts child processes"),
         (["--drain", "--reload"], "--reload is for a long-running worker"),
