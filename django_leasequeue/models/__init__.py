@@ -1,5 +1,13 @@
 """The tables, one file for each group: jobs, waiting lines, queues, schedules, workers."""
 
+from django.apps import apps
+
+# Django's own error would name the first model that it meets, not the app.
+if apps.apps_ready and not apps.is_installed("django_leasequeue"):
+    raise RuntimeError(
+        'Add "django_leasequeue" to INSTALLED_APPS, and run "manage.py migrate".'
+    )
+
 from django_leasequeue.models.job import Dependency, GroupWait, Job, Slots, Step
 from django_leasequeue.models.line import WaitingJob, WaitingLine
 from django_leasequeue.models.queue import Queue

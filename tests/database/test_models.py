@@ -1,13 +1,17 @@
 """The tables: what a row starts as, which rows are impossible, and which texts are equal."""
 
 import json
+import runpy
 import uuid
+from unittest import mock
 
 import pytest
+from django.apps import apps
 from django.conf import settings
 from django.db import DataError, IntegrityError, connections, transaction
 from django.db.models import F, PositiveIntegerField
 
+from django_leasequeue import models
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Worker
@@ -22,6 +26,14 @@ pytestmark = pytest.mark.django_db(databases=["default", "other"])
 
 def now():
     return DatabaseNow()
+
+
+def test_an_import_without_the_app_says_what_to_install():
+    with (
+        mock.patch.object(apps, "app_configs", {}),
+        pytest.raises(RuntimeError, match='Add "django_leasequeue" to INSTALLED_APPS'),
+    ):
+        runpy.run_path(models.__file__)
 
 
 # --- What a row starts as
