@@ -22,6 +22,7 @@ from django_leasequeue.jobs.search import State, in_state
 from django_leasequeue.management.terminal import (
     Screen,
     a_span,
+    a_text,
     add_database,
     an_instant,
     as_json,
@@ -139,9 +140,14 @@ def wrong(message: str) -> CommandError:
 
 def add_filters(parser: ArgumentParser, *, limit: int) -> None:
     """Add the options by which jobs are chosen. `limit`: at most so many unless given."""
-    parser.add_argument("--queue", metavar="NAME", help="Only jobs in this queue.")
     parser.add_argument(
-        "--task", metavar="NAME", help="Only jobs of this task, including its aliases."
+        "--queue", type=a_text, metavar="NAME", help="Only jobs in this queue."
+    )
+    parser.add_argument(
+        "--task",
+        type=a_text,
+        metavar="NAME",
+        help="Only jobs of this task, including its aliases.",
     )
     parser.add_argument(
         "--status",
@@ -152,7 +158,9 @@ def add_filters(parser: ArgumentParser, *, limit: int) -> None:
     parser.add_argument(
         "--state", choices=State.values, help="Only pending jobs in this state."
     )
-    parser.add_argument("--group", metavar="LABEL", help="Only jobs in this group.")
+    parser.add_argument(
+        "--group", type=a_text, metavar="LABEL", help="Only jobs in this group."
+    )
     parser.add_argument(
         "--older-than",
         type=a_span,

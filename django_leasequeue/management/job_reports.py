@@ -32,7 +32,7 @@ from django_leasequeue.management.job_choice import (
     with_now,
     wrong,
 )
-from django_leasequeue.management.terminal import a_span
+from django_leasequeue.management.terminal import a_span, a_text
 from django_leasequeue.models import Job, Queue, Step, Worker
 from django_leasequeue.monitoring import (
     MOST_COUNTED,
@@ -81,6 +81,7 @@ def add_list_arguments(parser: ArgumentParser) -> None:
     """Add the verb's options."""
     parser.add_argument(
         "--search",
+        type=a_text,
         metavar="TEXT",
         help="Only jobs with this text in their task, group, dedup id or arguments, or with a "
         "given argument, as in args.customer_id:42. Arguments are not searched if the task "
@@ -230,7 +231,9 @@ GROUP_HELP = "Show the progress of a group and the jobs that follow it."
 
 def add_group_arguments(parser: ArgumentParser) -> None:
     """Add the verb's options."""
-    parser.add_argument("label", metavar="LABEL", help="The group's label.")
+    parser.add_argument(
+        "label", type=a_text, metavar="LABEL", help="The group's label."
+    )
     add_common(parser)
 
 
@@ -429,6 +432,7 @@ def add_stats_arguments(parser: ArgumentParser) -> None:
     )
     parser.add_argument(
         "--queue",
+        type=a_text,
         action="append",
         default=[],
         metavar="NAME",

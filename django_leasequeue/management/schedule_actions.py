@@ -18,6 +18,7 @@ from django_leasequeue.management.job_choice import Console, a_limit, add_common
 from django_leasequeue.management.terminal import (
     a_json,
     a_span,
+    a_text,
     an_instant,
     system_user,
     told,
@@ -67,8 +68,13 @@ def add_arguments(parser: ArgumentParser) -> None:
     """Add the verb's options."""
     add = parser.add_argument
     add("action", nargs="?", choices=list(_OPTIONS), default="list")
-    add("name", nargs="?", help="The schedule's name.")
-    add("--search", metavar="TEXT", help="list: only names that contain this.")
+    add("name", type=a_text, nargs="?", help="The schedule's name.")
+    add(
+        "--search",
+        type=a_text,
+        metavar="TEXT",
+        help="list: only names that contain this.",
+    )
     add(
         "--limit",
         type=a_limit,

@@ -257,6 +257,15 @@ def system_user() -> str:
         return ""  # a process in a container may have no name
 
 
+def a_text(text: str) -> str:
+    """Return a text that can be sent to a database; for argparse's `type`."""
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise argparse.ArgumentTypeError(f"{text!r} is not valid UTF-8.") from None
+    return text
+
+
 def a_span(text: str) -> float:
     """Return "90", "90s", "15m", "2h", "7d" or "4w" in seconds; for argparse's `type`."""
     match = _SPAN.fullmatch(text.strip())

@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
 import pytest
+from django.core.management import CommandError, call_command
 from django.core.management.base import OutputWrapper
 
 from django_leasequeue.management.terminal import Screen, a_span, as_json
@@ -156,3 +157,24 @@ def test_spans(text, seconds):
 def test_no_spans(text):
     with pytest.raises(argparse.ArgumentTypeError):
         a_span(text)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "jobs list --queue",
+        "jobs list --task",
+        "jobs list --search",
+        "jobs cancel --group",
+        "jobs group",
+        "jobs stats --queue",
+        "jobs schedules pause",
+        "jobs schedules --search",
+        "checkjobs --queue",
+        "checkjobs --host",
+        "prunejobs --queue",
+    ],
+)
+def test_a_name_that_is_not_utf_8_is_a_usage_error(command):
+    with pytest.raises(CommandError, match="is not valid UTF-8"):
+        call_command(*command.split(), "caf\udce9")

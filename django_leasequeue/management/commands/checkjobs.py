@@ -13,6 +13,7 @@ from django_leasequeue.management.job_choice import misspelt_queues
 from django_leasequeue.management.terminal import (
     Screen,
     a_span,
+    a_text,
     add_database,
     as_json,
     database_of,
@@ -76,6 +77,7 @@ class Command(BaseCommand):
         )
         parser.add_argument(
             "--queue",
+            type=a_text,
             action="append",
             default=[],
             metavar="NAME",
@@ -83,6 +85,7 @@ class Command(BaseCommand):
         )
         parser.add_argument(
             "--host",
+            type=a_text,
             nargs="?",
             const=socket.gethostname(),
             metavar="NAME",

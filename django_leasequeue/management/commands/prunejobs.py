@@ -8,6 +8,7 @@ from django.core.management.base import BaseCommand, CommandError
 
 from django_leasequeue.jobs.queues import tasks_own, unknown_queues
 from django_leasequeue.management.terminal import (
+    a_text,
     add_database,
     database_errors_told,
     database_of,
@@ -33,7 +34,7 @@ class Command(BaseCommand):
             action="store_true",
             help="Count the jobs without removing them.",
         )
-        parser.add_argument("--queue", help="Only the jobs of this queue.")
+        parser.add_argument("--queue", type=a_text, help="Only the jobs of this queue.")
         add_database(parser)
 
     def handle(self, *args: Any, **arguments: Any) -> None:
