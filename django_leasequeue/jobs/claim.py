@@ -53,7 +53,7 @@ from django_leasequeue.concurrency.admission import Admission, MissingSlots
 from django_leasequeue.conf import conf
 from django_leasequeue.fields import read_json
 from django_leasequeue.jobs import expiry
-from django_leasequeue.jobs.changes import release_columns, rows_to_release
+from django_leasequeue.jobs.changes import log_changes, release_columns, rows_to_release
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.states import LIMITED, Status
@@ -397,5 +397,6 @@ def _recover(rows: QuerySet[Any], lost: QuerySet[Any]) -> Counter[str]:
         how = "its lease ended without a renewal"
         changes = release_columns(row, how, solo=bool(row.suspect))
         same = db.with_ids(rows, [row.pk], processing_token=row.processing_token)
-        same.update(**changes)
+        if same.update(**changes):
+            log_changes(rows.db, recovered=[row.pk])
     return freed

@@ -329,11 +329,14 @@ def test_a_drain_runs_retries_that_are_due_at_once(drain_here, tmp_path):
     assert (row(job)["result"], row(job)["attempts"]) == ("at last", 3)
 
 
-def test_a_drain_recovers_jobs_whose_lease_is_past(drain_here):
+def test_a_drain_recovers_jobs_whose_lease_is_past(drain_here, caplog):
+    caplog.set_level("INFO", "django_leasequeue.jobs")
     job = JobFactory(expired=True, queue="default")
     drain_here()
     assert row(job)["status"] == Status.SUCCEEDED
     assert row(job)["recoveries"] == 1
+    [line] = [one for one in caplog.records if one.name == "django_leasequeue.jobs"]
+    assert (line.job_id, line.change) == (job.pk, "recovered")
 
 
 def test_a_drain_ends_only_when_all_children_are_done(worker_process, tmp_path):
