@@ -141,7 +141,11 @@ class Task(Generic[P, R]):
 
 def _jobs(database: str | None = None) -> "JobQuerySet":
     # The model by name, since a task may be defined before models can be imported.
-    jobs: JobQuerySet = apps.get_model("leasequeue", "Job").objects
+    try:
+        jobs: JobQuerySet = apps.get_model("leasequeue", "Job").objects
+    except LookupError as error:
+        error.add_note('Add "django_leasequeue" to INSTALLED_APPS.')
+        raise
     return jobs.using(database) if database else jobs
 
 

@@ -36,6 +36,14 @@ def test_an_import_without_the_app_says_what_to_install():
         runpy.run_path(models.__file__)
 
 
+def test_a_dispatch_without_the_app_says_what_to_install():
+    with (
+        mock.patch.object(apps, "app_configs", {}),
+        pytest.raises(LookupError, match='Add "django_leasequeue" to INSTALLED_APPS'),
+    ):
+        add.dispatch(1, 2)
+
+
 # --- What a row starts as
 
 
