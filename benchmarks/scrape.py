@@ -39,7 +39,9 @@ def _measure(jobs):
     for queue in "abcdefghij":
         fill(jobs // 20, queue=queue, status="succeeded", finished_at=now)
         fill(jobs // 20, queue=queue)
-        runs.store("default", {(queue, f"{queue}{n}"): stats for n in range(10)})
+        runs.Report(
+            "default", {(queue, f"{queue}{n}"): stats for n in range(10)}
+        ).send()
     analyze("default")
     times = repeat(lambda: prometheus.exposition("default"), number=1, repeat=9)
     print(f"median {median(times):.3f} s, from {min(times):.3f} to {max(times):.3f} s")

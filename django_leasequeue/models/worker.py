@@ -64,7 +64,7 @@ class RunCount(models.Model):
     """Outcomes, wait times and run times by queue and task: see monitoring/runs.py."""
 
     key = ExactCharField(max_length=36, primary_key=True, default=uuid4)
-    # "report" for what one worker has added; for sums of reports "total", "hour" or "day".
+    # "draft", then "report", for what one worker adds; for sums "total", "hour" or "day".
     kind = ExactCharField(max_length=8, default="report")
     # When the report was stored, or the period of the sum began.
     start = UTCDateTimeField()

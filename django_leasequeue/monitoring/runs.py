@@ -3,8 +3,7 @@
 Rows of jobs are removed and run again, so a count of them would fall. Instead, each worker counts
 in memory and now and then inserts one row, a report. One worker at a time adds the reports to a
 few rows of sums and deletes them, in one transaction. Readers get sums and reports by one
-statement, so they see each run once. A worker that repeats a report after an error sends it as a
-Draft.
+statement, so they see each run once.
 """
 
 from collections import defaultdict
@@ -21,9 +20,8 @@ from django_leasequeue.models import Job, RunCount
 
 __all__ = [
     "BOUNDS",
-    "Draft",
+    "Report",
     "RunStats",
-    "store",
     "sum_reports",
     "task_times",
     "totals",
@@ -33,7 +31,7 @@ __all__ = [
 MOST_PAIRS = 500
 OTHER = "(other)"
 _DRAFT, _REPORT, _TOTAL = "draft", "report", "total"
-# Seconds after which a draft is taken for that of a worker that is gone.
+# Seconds after which a draft is deleted, since its worker must be gone.
 _ABANDONED = 86400
 # By kind of sum, in seconds: the window that is read, and the period of one row.
 _WINDOWS = {"hour": (3600, 600), "day": (86400, 3600)}
@@ -45,16 +43,11 @@ _BATCH = 500
 Counts = dict[tuple[str, str], RunStats]
 
 
-def store(using: str, counts: Counts) -> None:
-    """Store a report of these runs."""
-    _rows(using).create(start=db.DatabaseNow(), counts=_as_stored(counts))
-
-
-class Draft:
+class Report:
     """A report that counts once, however often `send()` fails or loses the database's answer.
 
     A second insert of a report would count again if the first had been summed and deleted. So the
-    row is inserted as a draft, which nobody sums, and made a report once it is known to be there.
+    row is inserted as a draft, which no worker sums, and marked as a report once it is stored.
     """
 
     def __init__(self, using: str, counts: Counts) -> None:

@@ -232,9 +232,9 @@ def test_wait_and_run_times(admin_client):
     slow, quick = runs.RunStats(), runs.RunStats()
     slow.add("succeeded", 2, 200)
     quick.add("succeeded", 20, 0.04)
-    runs.store("default", {("default", "slow"): slow})
+    runs.Report("default", {("default", "slow"): slow}).send()
     RunCount.objects.update(start=DatabaseNow(-9000))
-    runs.store("default", {("default", "quick"): quick})
+    runs.Report("default", {("default", "quick"): quick}).send()
     assert rows(page(admin_client, DASHBOARD), "times") == [
         "slow - / - - / - 1.8 s / 2.4 s 3 minutes / 5 minutes",
         "quick 20 s / 29 s 62 ms / 96 ms 20 s / 29 s 62 ms / 96 ms",

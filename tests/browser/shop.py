@@ -101,7 +101,7 @@ def _tally(rng):
         stats = counts["default", task] = runs.RunStats()
         for n in range(1, 20):
             stats.add("succeeded", n / 10, usual * n / 10)
-    runs.store("default", counts)
+    runs.Report("default", counts).send()
 
 
 def _schedule(task, rule, **values):

@@ -52,7 +52,7 @@ def make_rows():
     Tally.objects.create(minute=now)
     Queue.objects.pause("mail", by="ann")
     make_worker()
-    runs.store("default", {("q", "t"): runs.RunStats()})
+    runs.Report("default", {("q", "t"): runs.RunStats()}).send()
     a_schedule()
 
 

@@ -44,7 +44,7 @@ def text():
     stats = runs.RunStats()
     stats.add("succeeded", 3, 0.25)
     stats.add("retried", 3, 2)
-    runs.store("default", {("empty", 'a"b'): stats})
+    runs.Report("default", {("empty", 'a"b'): stats}).send()
     return scrape().content.decode()
 
 

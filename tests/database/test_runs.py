@@ -25,7 +25,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 def report(task="t", seconds=0.1):
     stats = runs.RunStats()
     stats.add("succeeded", 2, seconds)
-    runs.store("default", {("q", task): stats})
+    runs.Report("default", {("q", task): stats}).send()
 
 
 def counted():

@@ -283,7 +283,7 @@ class RunCounter(BackgroundThread):
         self._outage = DatabaseRetry("store the counts of runs", database)
         self._lock = threading.Lock()
         self._counts: runs.Counts = defaultdict(runs.RunStats)
-        self._unsent: runs.Draft | None = None
+        self._unsent: runs.Report | None = None
 
     def count(self, ended: list[Run]) -> None:
         """Count runs whose outcomes are stored or refused, but no job that did not start."""
@@ -311,7 +311,7 @@ class RunCounter(BackgroundThread):
         with self._lock:
             counts, self._counts = self._counts, defaultdict(runs.RunStats)
         if counts:
-            self._unsent = runs.Draft(self._database, counts)
+            self._unsent = runs.Report(self._database, counts)
             self._send()
 
     def _send(self) -> None:
