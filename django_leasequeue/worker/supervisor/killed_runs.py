@@ -104,7 +104,7 @@ class TimedOutRun:
         counted.add(NAMES[type(outcome)], None, self.seconds)
         # The outcome is stored, so its callbacks must follow whatever becomes of the count.
         with suppress(Error):
-            runs.store(database, {(job.queue, job.task): counted})
+            runs.Report(database, {(job.queue, job.task): counted}).send()
         return settled.verdict, KilledRun(job.id, job.round, outcome)
 
     def _outcome(self, job: ClaimedJob) -> Outcome:
