@@ -11,8 +11,10 @@ from django_leasequeue import db, task
 from django_leasequeue.db import DatabaseNow, errors
 from django_leasequeue.db import statements as job_statements
 from django_leasequeue.jobs.queues import QueueSelection
+from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.models.job import Expiry
+from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.tasks import registry
 from tests.factories import JobFactory
 from tests.helpers import eventually, in_thread, new_connection, paused
@@ -38,6 +40,14 @@ def claim(limit=100, queues="*", exclude="", *, token=None, using="default", **o
         alone = jobs.claim(selection, left, token, WORKER, alone=True)
         return found.jobs + alone.jobs
     return found.jobs
+
+
+def settle_through(job, outcome=None):
+    """Settle as a worker does: again while another claim has the row locked for a moment."""
+    while True:
+        [settled] = Job.objects.settle([(job, outcome or Succeeded())])
+        if settled.verdict is not Verdict.BUSY:
+            return settled
 
 
 @contextlib.contextmanager

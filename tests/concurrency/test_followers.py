@@ -14,7 +14,7 @@ from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.states import AWAITS_JOBS
 from tests.factories import JobFactory
 from tests.helpers import in_thread, paused, together
-from tests.job_rows import claim, ids, locked, row
+from tests.job_rows import claim, ids, locked, row, settle_through
 from tests.tasks import add
 
 row_locks = pytest.mark.skipif(
@@ -59,7 +59,7 @@ def test_the_last_settles_at_once_start_it_once(group):
     job, held = follow(group or jobs), claim()
 
     def end(number):
-        settle(held[number])
+        settle_through(held[number], Succeeded("7"))
         return look(held[number].id)
 
     assert sum(together(4, end)) == 1

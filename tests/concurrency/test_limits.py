@@ -4,6 +4,7 @@ import contextlib
 import random
 import threading
 from collections import Counter
+from functools import partial
 
 import pytest
 from django.db import transaction
@@ -16,8 +17,8 @@ from django_leasequeue.outcomes import RetryLater, Snoozed, Succeeded
 from django_leasequeue.states import FINAL, Status
 from tests.callers import caller
 from tests.factories import JobFactory
-from tests.helpers import in_thread, paused, run_together, together
-from tests.job_rows import claim, ids, row, temporary_task
+from tests.helpers import eventually, in_thread, paused, run_together, together
+from tests.job_rows import claim, ids, row, settle_through, temporary_task
 from tests.workers import end_leases
 
 with_row_locks = pytest.mark.skipif(
@@ -266,16 +267,16 @@ def test_workers_and_lost_leases_at_random():
             for job in held:
                 fate = dice.random()
                 if fate < 0.1:
-                    Job.objects.settle([(job, Snoozed(0))])
+                    settle_through(job, Snoozed(0))
                 elif fate < 0.2:
-                    Job.objects.settle([(job, RetryLater(0, {"message": ""}))])
+                    settle_through(job, RetryLater(0, {"message": ""}))
                 elif fate < 0.3:
-                    Job.objects.release(job.token, [job.id])
+                    eventually(partial(Job.objects.release, job.token, [job.id]))
                 elif fate < 0.4:
                     mine = Job.objects.running().filter(pk=job.id, claims=job.claims)
                     mine.update(processing_until=DatabaseNow(-1))
                 else:
-                    Job.objects.settle([(job, Succeeded("1"))])
+                    settle_through(job, Succeeded("1"))
             if idle % 50 == 49:
                 Job.objects.call_forgotten()
             if not Job.objects.exclude(status__in=FINAL).exists():

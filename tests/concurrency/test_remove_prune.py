@@ -15,7 +15,7 @@ from django_leasequeue.outcomes import Succeeded
 from tests.callers import caller
 from tests.factories import JobFactory
 from tests.helpers import DEADLINE, in_thread, paused, run_together
-from tests.job_rows import claim, locked, row, table
+from tests.job_rows import claim, locked, row, settle_through, table
 from tests.tasks import add
 
 has_row_locks = pytest.mark.skipif(
@@ -312,11 +312,7 @@ def test_a_storm_on_three_ids_whose_jobs_are_not_kept(settings):
         while not dispatched.is_set() or Job.objects.exists():
             for job in claim(2):
                 ran[job.id] += 1
-                verdict = "busy"
-                while verdict == "busy":
-                    [settled] = Job.objects.settle([(job, Succeeded("3"))])
-                    verdict = settled.verdict.value
-                assert verdict == "written"
+                assert settle_through(job, Succeeded("3")).verdict.value == "written"
             prune()
 
     with in_thread(lambda: run_together([work] * 3)) as workers:

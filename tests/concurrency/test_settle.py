@@ -16,7 +16,7 @@ from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.states import Status
 from tests.factories import JobFactory
 from tests.helpers import in_thread, run_together, together
-from tests.job_rows import claim, ids, locked, outrun_by_its_lease, row
+from tests.job_rows import claim, ids, locked, outrun_by_its_lease, row, settle_through
 from tests.tasks import add
 
 has_row_locks = pytest.mark.skipif(
@@ -28,13 +28,6 @@ ROUNDS = 15
 
 def settle(job, outcome=None):
     [settled] = Job.objects.settle([(job, outcome or Succeeded())])
-    return settled
-
-
-def settle_through(job, outcome=None):
-    """Settle, again and again while others have the row locked for a moment."""
-    while (settled := settle(job, outcome)).verdict is Verdict.BUSY:
-        pass
     return settled
 
 
