@@ -111,19 +111,12 @@ class LeaseTask(Task):  # type: ignore[type-arg]
             "meta",
         ):
             if getattr(self, name) is not None:
-                instead = "run_at" if name == "run_after" else name
-                raise TypeError(
-                    f"{name} of using() is for enqueue(). Pass {instead}= to dispatch()."
-                )
+                raise _only_for_enqueue(name)
         for name in self.time_limits or ():
-            raise TypeError(
-                f"{name} of using() is for enqueue(). Pass {name}= to dispatch()."
-            )
+            raise _only_for_enqueue(name)
         known = registry.get(self.module_path)
         for name in keys_of_using(self):
-            raise TypeError(
-                f"{name} of using() is for enqueue(). Pass {name}= to dispatch()."
-            )
+            raise _only_for_enqueue(name)
         defaults = getattr(self.get_backend(), "defaults", {})
         return options_of(self, defaults, known.adapter, known.place)
 
@@ -148,6 +141,14 @@ TASK_OPTIONS = tuple(
 BACKEND_OPTIONS = frozenset({"max_attempts", *TASK_OPTIONS} - {"aliases", "schedule"})
 # All keys that OPTIONS of a backend may have.
 KNOWN = BACKEND_OPTIONS | {"database"}
+
+
+def _only_for_enqueue(name: str) -> TypeError:
+    instead = "run_at" if name == "run_after" else name
+    return TypeError(
+        f"{name} of using() is for enqueue(). Pass the task itself, and {instead}= as a "
+        "keyword argument."
+    )
 
 
 def options_of(

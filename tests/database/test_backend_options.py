@@ -72,7 +72,7 @@ def test_time_limits_of_a_backend_and_of_one_job(settings, work):
     assert late.errors[-1].traceback.endswith("was cancelled: expired\n")
     with pytest.raises(InvalidTask, match="expires must be more than 0"):
         made.using(expires=0)
-    with pytest.raises(TypeError, match="Pass timeout= to dispatch"):
+    with pytest.raises(TypeError, match="timeout= as a keyword argument"):
         Job.objects.dispatch(made.using(timeout=1))
 
 
@@ -98,7 +98,7 @@ def test_limits_of_using_are_taken_as_they_are(work):
     made = task(work).using(rate=Rate("{who}", 5, per=60))
     job = Job.objects.get(pk=made.enqueue().id)
     assert job.limits == [{"key": "{who}", "limit": 5, "per": 60}]
-    with pytest.raises(TypeError, match="Pass rate= to dispatch"):
+    with pytest.raises(TypeError, match="rate= as a keyword argument"):
         Job.objects.dispatch(made)
 
 
