@@ -5,7 +5,7 @@ not grow with the tables.
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field, fields
 from datetime import datetime
 from typing import Any, NamedTuple
@@ -163,11 +163,7 @@ def figures(
     """
     found, more_workers = look_at_workers(using, MOST_WORKERS)
     live = [worker for worker in found if worker.is_live]
-
-    def count_workers(queue: str) -> int:
-        return sum(worker.takes(queue) for worker in live)
-
-    looked = queues(using, count_workers, only, most)
+    looked = queues(using, live, only, most)
     silent = {worker.name for worker in found if not worker.is_live}
     silent.update(job.worker for job in looked.running if job.lease_past)
     stranded = Counter(job.worker for job in looked.running if job.worker in silent)
@@ -210,15 +206,20 @@ class Looked(NamedTuple):
     held_back: list[QueueFigures]
 
 
+def count_workers(workers: list[WorkerFigures], queue: str) -> int:
+    """Return how many of these workers take jobs of the queue."""
+    return sum(worker.takes(queue) for worker in workers)
+
+
 def queues(
     using: str,
-    count_workers: Callable[[str], int],
+    live: list[WorkerFigures],
     only: Collection[str] = (),
     most: int | None = None,
 ) -> Looked:
     """Look at the queues that have pending or running jobs, or are paused, by name.
 
-    `count_workers(name)`: the live workers of a queue. `only`: these alone; () is the first
+    `live`: the live workers. `only`: these alone; () is the first
     `most`, or MOST_QUEUES.
     """
     rows = Job.objects.using(using).order_by()
@@ -263,7 +264,7 @@ def queues(
             blocked=blocked[name],
             running=running[name],
             oldest_ready=oldest.get(name),
-            workers=count_workers(name),
+            workers=count_workers(live, name),
             more=tuple(
                 which
                 for which, count in (

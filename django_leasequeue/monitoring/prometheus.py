@@ -68,16 +68,12 @@ def _queues(
     using: str, live: list[current.WorkerFigures], known: set[str]
 ) -> Iterator[Metric]:
     """Yield the gauges of queues. Those in `known` get zeros while they are empty."""
-
-    def count_workers(queue: str) -> int:
-        return sum(worker.takes(queue) for worker in live)
-
-    looked = current.queues(using, count_workers)
+    looked = current.queues(using, live)
     values = {queue.name: queue.as_dict() for queue in looked.queues}
     # If some queues were left out, a missing one need not be empty.
     if not looked.more:
         for queue in known - {runs.OTHER} - values.keys():
-            values[queue] = {"workers": count_workers(queue)}
+            values[queue] = {"workers": current.count_workers(live, queue)}
     for field, (name, text) in _OF_QUEUE.items():
         family = GaugeMetricFamily(f"leasequeue_{name}", text, labels=["queue"])
         for queue in sorted(values):

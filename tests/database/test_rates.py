@@ -342,10 +342,10 @@ def test_why_show_and_figures(clock):
     end_leases(jobs([first]))
     clock.move(HOUR)
     assert Job.objects.why(second)[0].kind == "in_line"
-    [queue] = current.queues("default", lambda name: 1).queues
+    [queue] = current.queues("default", []).queues
     assert (queue.blocked, queue.ready, queue.oldest_ready) == (1, 0, None)
     claim(queues="other")  # wakes it
-    [queue] = current.queues("default", lambda name: 1).queues
+    [queue] = current.queues("default", []).queues
     assert (queue.blocked, queue.ready) == (0, 1) and queue.oldest_ready < 600
 
 

@@ -363,7 +363,6 @@ def test_behind_earlier_jobs(worker):
 
 def test_behind_more_than_are_counted(worker, monkeypatch):
     monkeypatch.setattr(why, "MOST_AHEAD", 3)
-    monkeypatch.setattr("django_leasequeue.jobs.why.MOST_AHEAD", 3)
     JobFactory.create_batch(4)
     cause = only(JobFactory(), Kind.BEHIND)
     assert cause.data["more"] and cause.data["ahead"] == 3
