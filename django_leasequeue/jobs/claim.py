@@ -130,7 +130,7 @@ def claim(
                 return Claim(jobs, 0.0, solo_due=solo, only_lane=likely)
         done = _claim(rows, selection, limit, token, worker, expired, solo, at_once)
         if likely is not None:
-            # Whatever was in its way may last, so the guess is not to be repeated at once.
+            # The guess failed and may fail again, so this lane is not offered for the next one.
             done = done._replace(only_lane=None)
         return done._replace(due_in=0.0, more_expired=True) if more else done
 

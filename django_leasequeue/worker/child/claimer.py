@@ -236,7 +236,7 @@ class Claimer:
 class LikelyLane:
     """Guesses the lane of the next new job: that of the last two claims, if they had the same.
 
-    A wrong guess costs a statement. So a worker seldom guesses whose jobs come in many lanes, or
+    A wrong guess costs a statement. So a worker seldom guesses if its jobs come in many lanes or
     mostly go to other workers.
     """
 
