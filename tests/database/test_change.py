@@ -1,10 +1,11 @@
 """Change: pending jobs get another priority, queue, time or arguments, and others stay."""
 
+import contextlib
 import datetime as dt
 
 import pytest
 from asgiref.sync import async_to_sync
-from django.db import transaction
+from django.db import DatabaseError, transaction
 from django.test import override_settings
 
 from django_leasequeue import Concurrency, Dedup, dispatched_by
@@ -15,7 +16,15 @@ from django_leasequeue.jobs import actions, change, changes
 from django_leasequeue.models import Job
 from tests.admin.pages import step_of
 from tests.factories import JobFactory
-from tests.job_rows import claim, ids, row, statements, table, temporary_task
+from tests.job_rows import (
+    claim,
+    ending_after,
+    ids,
+    row,
+    statements,
+    table,
+    temporary_task,
+)
 from tests.tasks import add
 
 HELD = {"dedup_id": "k", "dedup_hold": "finished"}
@@ -442,3 +451,20 @@ def test_it_rolls_back_with_the_caller():
         assert Job.objects.count() == 3
         raise ZeroDivisionError
     assert table() == before
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_change_that_ends_at_any_statement_is_whole_or_undone():
+    """The caller dies while the job takes over a dedup id in its new queue."""
+    job = JobFactory(**HELD)
+    JobFactory(**HELD, queue="mail", succeeded=True)
+    before = table()
+    for passed in range(50):
+        with ending_after(passed), contextlib.suppress(DatabaseError):
+            chosen(job).change(queue="mail", priority=5)
+        if table() != before:
+            break
+    assert passed > 3
+    after = row(job)
+    assert (after["queue"], after["priority"], after["dedup_id"]) == ("mail", 5, "k")
+    assert len(changes.read(after["events"])) == 1
