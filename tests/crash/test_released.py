@@ -124,7 +124,8 @@ def test_old_rows_are_whole_and_old_workers_go_on(
     children = set()
     while len(children) < len(workers):
         children.add(announcement.wait())
-    announcement.release(len(jobs))
+    # With some to spare, so that a job that runs twice fails the test instead of hanging.
+    announcement.release(10 * len(jobs))
     outputs = [worker.communicate()[0] for worker in workers]
     runs = [line.split() for line in (tmp_path / "log").read_text().splitlines()]
     wanted = {f"{kind}-{n}" for kind in ("job", "key") for n in range(100)}
