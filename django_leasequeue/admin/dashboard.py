@@ -398,12 +398,12 @@ def _times(stats: RunStats) -> dict[str, str]:
 
 
 def _schedule(one: ScheduleFigures, links: Links) -> dict[str, Any]:
-    is_abroad = one.kind == CRON and one.tz != timezone.get_current_timezone_name()
+    in_other_tz = one.kind == CRON and one.tz != timezone.get_current_timezone_name()
     return {
         "name": one.name,
         "url": links.page(Schedule, one.pk),
         "expression": display.expression(one.kind, one.expression),
-        "zone": one.tz if is_abroad else "",
+        "zone": one.tz if in_other_tz else "",
         "state": one.state,
         "label": display.state_of_schedule(one.state),
         "paused_by": one.paused_by,
