@@ -34,6 +34,11 @@ def test_the_snippets(settings):
         assert (job.queue, job.priority, result.status) == ("mail", 10, "READY")
         assert module.same == result
         assert module.first.task.max_attempts == 3
+        assert module.first.task.enqueue(7) == module.first
+        holder, outcome = Job.objects.dispatch(
+            module.send_receipt, [7], dedup="receipt:7"
+        )
+        assert (holder.pk, outcome) == (int(module.first.id), "skipped")
         assert [one.check() for one in task_backends.all()] == [[], []]
         if django.VERSION >= (6, 1):
             assert module.charge.enqueue(3).id == module.charge.enqueue(3).id

@@ -45,7 +45,7 @@ def after(monkeypatch):
 
 def test_every_block_is_python():
     blocks = [block for blocks in PAIRS.values() for block in blocks]
-    assert len(blocks) > 8
+    assert len(blocks) == 8
     for block in blocks:
         compile(block, "docs/coming_from.md", "exec")
         assert block.startswith(("# before", "# after"))
@@ -84,7 +84,9 @@ def test_a_hook_and_a_schedule(after):
 
 
 def test_settings_of_the_backend():
-    _, after, *_ = PAIRS["django-tasks-db"]
+    after, _ = PAIRS["django-tasks-db"]
     exec(after, found := {})
-    [backend] = found["TASKS"].values()
-    assert backend["BACKEND"] == "django_leasequeue.backend.LeaseQueueBackend"
+    assert {alias: one["BACKEND"] for alias, one in found["TASKS"].items()} == {
+        "default": "django_leasequeue.backend.LeaseQueueBackend",
+        "old": "django_tasks_db.DatabaseBackend",
+    }

@@ -46,12 +46,11 @@ def test_the_snippets(module, settings, capsys):
     assert len(blocks) == 3
     for code in blocks:
         exec(code, vars(module))
-    names = ("in_language", "timed")
     settings.LEASEQUEUE = {
-        "MIDDLEWARE": [f"{module.__name__}.{name}" for name in names],
+        "MIDDLEWARE": [f"{module.__name__}.timed"],
         "TASK_MODULES": ["tests.worker_tasks"],
     }
-    job = module.import_prices.using(meta={"language": "fr"}).dispatch("acme").job
+    job = module.import_prices.dispatch("acme").job
     assert drain() is None
     printed = capsys.readouterr().out
     assert f"Job {job.pk} runs again in 0:00:0" in printed
