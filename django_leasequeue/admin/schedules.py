@@ -1,4 +1,4 @@
-"""Show schedules in the admin, with their next firings and last jobs; make and change them there.
+"""Show schedules in the admin, with their next ticks and last jobs; make and change them there.
 
 Schedules that the code declares can only be paused, resumed and run there.
 """
@@ -107,7 +107,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             (*_times("skipped_tick"), "skipped_why"),
             ("problem", *_times("problem_at")),
         ),
-        group(gettext_lazy("Next firings"), "next_firings"),
+        group(gettext_lazy("Next ticks"), "next_firings"),
         group(gettext_lazy("Last jobs"), "last_jobs"),
     )
 
@@ -200,7 +200,8 @@ class ScheduleAdmin(ReadOnlyAdmin):
         """One word, see Schedule.state."""
         return display.state_of_schedule(schedule.state)
 
-    @admin.display(description=gettext_lazy("next firing"))
+    # Capitalised, because the column "next tick" has another translation.
+    @admin.display(description=gettext_lazy("Next tick"))
     def next_firing(self, schedule: Any) -> str:
         """The next tick, in the viewer's zone; or what keeps it from making jobs."""
         if schedule.state == "broken":
@@ -218,7 +219,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         url = reverse(f"{site}:leasequeue_job_change", args=[schedule.last_job])
         return display.link(url, schedule.last_job)
 
-    @admin.display(description=gettext_lazy("next firings"))
+    @admin.display(description=gettext_lazy("Next ticks"))
     def next_firings(self, schedule: Any) -> str:
         """A table of the next ticks, in the schedule's zone and in that of the page."""
         start = max(schedule.read_at, scheduled.counted_from(schedule))
@@ -283,9 +284,9 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def response_add(
         self, request: HttpRequest, obj: Schedule, post_url_continue: str | None = None
     ) -> HttpResponse:
-        """Show the new schedule, with its next firings."""
+        """Show the new schedule, with its next ticks."""
         text = gettext_lazy(
-            "The schedule “%(name)s” is stored; its next firings are below."
+            "The schedule “%(name)s” is stored; its next ticks are below."
         )
         self.message_user(request, text % {"name": obj.name}, messages.SUCCESS)
         site = self.admin_site.name

@@ -75,6 +75,6 @@ def test_a_schedule_is_made(visitor):
         visitor.type(f"#id_{name}", text)
     visitor.type("#id_args", "[1, 2]")
     visitor.click("input[name=_save]")
-    eventually(lambda: "its next firings are below" in visitor.text())
+    eventually(lambda: "its next ticks are below" in visitor.text())
     visitor.check("the new schedule")
     assert len(visitor.all(".field-next_firings tbody tr")) == 20
