@@ -1,5 +1,7 @@
 """The Python of docs/concurrency.md does what the text beside it says."""
 
+import re
+
 import pytest
 
 from django_leasequeue.conf import conf
@@ -12,13 +14,14 @@ from tests.processes import ROOT
 pytestmark = pytest.mark.django_db(transaction=True)
 
 TEXT = (ROOT / "docs/concurrency.md").read_text()
-TASKS, OVERRIDES, RATES, SEVERAL = documents.blocks("python", TEXT)
+TASKS, RATES, SEVERAL = documents.blocks("python", TEXT)
+DEFINITIONS, _, OVERRIDE = TASKS.rpartition("\n\n")
 
 
 @pytest.fixture
 def tasks(monkeypatch):
     monkeypatch.setattr(registry, "_tasks", {})
-    exec(TASKS, found := {"__name__": "tests.tasks"})
+    exec(DEFINITIONS, found := {"__name__": "tests.tasks"})
     return found
 
 
@@ -30,12 +33,19 @@ def key(dispatch):
 def test_keys(tasks):
     assert key(tasks["synchronise"].dispatch(7)) == ("tenant:7", 1)
     assert key(tasks["locate"].dispatch(7)) == ("geocoder", 3)
+
+
+def test_only_the_newest(tasks):
+    [code] = re.findall(r"`(Concurrency\(.+supersedes=True\))`", TEXT)
+    exec(f"@task(concurrency={code})\ndef index(document_id): ...", tasks)
     old, new = tasks["index"].dispatch(7), tasks["index"].dispatch(7)
     assert [row(one.job)["status"] for one in (old, new)] == ["cancelled", "pending"]
 
 
 def test_keys_of_a_dispatch(tasks):
-    exec(OVERRIDES, tasks)
+    exec(OVERRIDE, tasks)
+    wider = tasks["Concurrency"]("import", limit=2)
+    tasks["synchronise"].using(concurrency=wider).dispatch(8)
     found = Job.objects.order_by("id").values_list(
         "concurrency_key", "concurrency_limit"
     )

@@ -196,11 +196,11 @@ def code_of(error):
 
 def test_the_docs_have_these_levels():
     """docs/dedup.md, cell by cell, for this database."""
-    shown = {}
-    for database, level, added, changed in documents.table("database", documents.DEDUP):
-        if database.lower().removesuffix("ql") == DATABASE.removesuffix("ql"):
+    shown = dict.fromkeys(LEVELS, (RIGHT, RIGHT))  # the table lists only the exceptions
+    for databases, level, *cells in documents.table("database", documents.DEDUP):
+        if DATABASE in databases.lower():
             level, _, snapshot = level.partition(", innodb_snapshot_isolation ")
-            cells = [set(cell.split(", ")) for cell in (added, changed)]
+            cells = [set(c.replace("the holder", "right").split(", ")) for c in cells]
             shown[level, snapshot or None] = tuple(cells)
     assert shown == LEVELS
 

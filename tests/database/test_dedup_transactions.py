@@ -4,6 +4,7 @@ The callers are threads with real transactions. What can't be brought about at w
 a deadlock of three, is raised in the place of a statement.
 """
 
+import re
 from concurrent.futures import FIRST_EXCEPTION, wait
 from contextlib import contextmanager
 from unittest import mock
@@ -232,14 +233,15 @@ def prepare(way):
 
 
 def test_the_docs_have_these_troubles():
-    """docs/dedup.md, cell by cell, for this database."""
-    place = ["postgres", "mysql", "mariadb", "sqlite"].index(DATABASE)
+    """The temporary errors of docs/dedup.md, one by one, for this database."""
     shown = {}
-    for trouble, *cells, outside, inside in documents.table(
-        "trouble | PostgreSQL", documents.DEDUP
+    for trouble, codes, inside in re.findall(
+        r"^- \*\*A (.+?)(?: failure)?\*\* \((.+?)\).* raises `(\w+)`",
+        documents.DEDUP,
+        re.M,
     ):
-        assert outside == "run again"
-        shown[trouble] = (cells[place], inside.strip("`"))
+        code = re.search(rf'{DATABASE}[^;]*? ("[^"]+"|\d\w+)', codes, re.I)
+        shown[trouble] = (code[1].strip('"') if code else "", inside)
     assert shown == {
         trouble: (told_as(trouble), INSIDE[trouble].__name__) for trouble in TROUBLE
     }
@@ -446,27 +448,22 @@ def test_two_callers_that_take_ids_in_opposite_orders(dispatch):
 
 # --- The docs
 
-# Each row of docs/dedup.md's second table of troubles, and where its cells are tested.
+# Each error that docs/dedup.md lists, and where it is tested.
 SHOWN_BY = {
-    "another dispatch inserts the id first": [
-        test_a_lost_insert_is_answered_outside,
-        test_018_a_lost_insert_leaves_the_callers_transaction_usable,
-    ],
-    # Inside: test_dedup_isolation.py.
-    "the winner is hidden by the snapshot": [test_a_lost_insert_is_answered_outside],
-    "a rival that does not commit": [test_the_wait_for_a_rival_is_bounded],
-    "a writer that does not commit": [test_the_wait_for_the_file_is_bounded],
-    "the id of another task": [test_the_id_of_another_task],
-    "the connection is lost": [test_a_lost_connection_is_raised],
-    "an id sequence left behind by a restore": [
+    "A deadlock": [test_passing_trouble_outside_is_run_again],
+    "A serialization failure": [test_passing_trouble_outside_is_run_again],
+    "A locked file": [test_the_wait_for_the_file_is_bounded],
+    "A lock wait": [test_the_wait_for_a_rival_is_bounded],
+    "The id of another task": [test_the_id_of_another_task],
+    "A lost connection": [test_a_lost_connection_is_raised],
+    "An id sequence left behind by a restore": [
         test_a_sequence_that_a_restore_left_behind
     ],
 }
 
 
 def test_each_trouble_of_the_docs_has_its_tests():
-    rows = documents.table("trouble | databases", documents.DEDUP)
-    assert [row[0] for row in rows] == list(SHOWN_BY)
+    assert re.findall(r"^- \*\*(.+?)\*\*", documents.DEDUP, re.M) == list(SHOWN_BY)
 
 
 # --- What it costs

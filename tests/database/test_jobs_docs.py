@@ -1,5 +1,7 @@
 """The Python of docs/jobs.md does what the text beside it says."""
 
+import re
+
 import pytest
 
 from django_leasequeue.db import DatabaseNow
@@ -19,8 +21,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 TEXT = (ROOT / "docs/jobs.md").read_text()
 BLOCKS = documents.blocks("python", TEXT)
-WAIT, GROUP, AFTER_GROUP, AFTER, CHAIN, CANCEL, RUN_NOW, CHANGE, RETRY, *REST = BLOCKS
-RELEASE, REMOVE, ORIGIN = REST
+WAIT, GROUP, AFTER_GROUP, AFTER, CHAIN, CANCEL, CHANGE, RETRY, RELEASE, ORIGIN = BLOCKS
 
 
 def result(code, name="done", **names):
@@ -79,7 +80,7 @@ def test_cancel():
 def test_run_now():
     job = JobFactory(queue="reports", scheduled=True)
     JobFactory(scheduled=True)
-    assert result(RUN_NOW).made_due == {job.pk}
+    assert Job.objects.filter(queue="reports").run_now().made_due == {job.pk}
 
 
 def test_change():
@@ -105,7 +106,7 @@ def test_force_release():
 def test_remove():
     job = JobFactory(task="shop.tasks.send")
     JobFactory(task="shop.tasks.send", failed=True)
-    assert result(REMOVE).removed == {job.pk}
+    assert Job.objects.filter(status="pending").remove().removed == {job.pk}
 
 
 @pytest.mark.parametrize(
@@ -119,10 +120,12 @@ def test_remove():
         ("## Remove jobs", RemoveResult),
     ],
 )
-def test_the_tables_name_what_is_told(section, answer):
-    rows = documents.table("`done.` | ids of jobs that", TEXT.partition(section)[2])
-    rows += documents.table("`done.` | in every result: jobs that", TEXT)
-    assert sorted(row[0].strip("`") for row in rows) == sorted(answer._fields)
+def test_each_section_names_the_fields_of_its_result(section, answer):
+    text = "".join(
+        TEXT.partition(heading)[2].partition("\n##")[0]
+        for heading in ("## Manage jobs", section)
+    )
+    assert sorted(re.findall(r"`done\.(\w+)`", text)) == sorted(answer._fields)
 
 
 def test_where_a_job_comes_from():

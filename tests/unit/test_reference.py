@@ -55,7 +55,7 @@ def plain(cell):
 
 def named(rows):
     """The names in the first cells, without the arguments of functions."""
-    return [plain(row[0]).partition("(")[0] for row in rows]
+    return [name for row in rows for name in re.findall(r"`(\w+)", row[0])]
 
 
 def test_settings():
@@ -88,10 +88,10 @@ def test_options_of_a_task():
         del options[name]
     rows = documents.table("option | default", section(page("options"), "Of a task"))
     assert sorted(named(rows)) == sorted(options)
-    for name, default, _ in rows:
-        field = options[plain(name)]
-        if field.default is not MISSING:
-            assert eval(plain(default), {"inherited": INHERIT}) == field.default, name
+    for row in rows:
+        for name in named([row]):
+            if (default := options[name].default) is not MISSING:
+                assert eval(plain(row[1]), {"inherited": INHERIT}) == default, name
 
 
 def test_options_of_a_dispatch():
