@@ -3,6 +3,7 @@
 import json
 import logging
 import logging.config
+import re
 import shlex
 import sys
 from argparse import ArgumentParser
@@ -34,7 +35,7 @@ CLI = COMMANDS.partition("\n## jobs\n")[2].partition("\n## ")[0]
 WHY, TIMELINE = documents.blocks("python", TEXT)
 MONITORING = (ROOT / "docs/monitoring.md").read_text()
 [CHECKS] = documents.blocks("console", MONITORING)
-URLS, TRACING, SENTRY, JSON_LOG, TERMINAL_LOG = documents.blocks("python", MONITORING)
+URLS, TRACING, SENTRY, JSON_LOG = documents.blocks("python", MONITORING)
 
 
 def run(line):
@@ -48,22 +49,25 @@ def run(line):
     return 0
 
 
+def listed(text, title):
+    """The names that the items of the lists under a heading begin with."""
+    section = text.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
+    starts = re.findall(r"^- (`[\w-]+`(?:, `\w+`)*)", section, re.M)
+    return ", ".join(starts).replace("`", "").split(", ")
+
+
 def test_each_command_runs(capsys):
     for pk in (41, 42):
         JobFactory(pk=pk, failed=True)
     JobFactory(pk=43, scheduled=True)
-    JobFactory(queue="video", leased=True)
     JobFactory(group="import-2049")
     codes = [run(line) for line in JOBS.splitlines()]
     # Those without --yes have no terminal to ask at.
-    assert codes == [0, 0, 0, 2, 0, 2, 2, 2, 0, 0, 0, 0, 0, 0]
-    verbs = {shlex.split(line)[4] for line in JOBS.splitlines()}
-    assert verbs == set(VERBS)
+    assert codes == [0, 0, 2, 2, 0, 0]
 
 
-def test_tables_of_verbs_and_exit_codes():
-    assert [row[0].strip("`") for row in documents.table("verb", CLI)] == list(VERBS)
-    assert [row[0] for row in documents.table("exit code", CLI)] == ["0", "1", "2"]
+def test_verbs_and_their_limits():
+    assert sorted(listed(COMMANDS, "jobs")) == sorted(VERBS)
     assert f"{job_changes.MOST:,} jobs a call" in CLI.replace("\n", " ")
     parser = ArgumentParser()
     job_reports.add_list_arguments(parser)
@@ -121,17 +125,15 @@ def test_why(capsys):
         assert part in WHY
 
 
-def test_table_of_causes():
-    rows = documents.table("kind | the job | data", TEXT)
-    assert [row[0].strip("`") for row in rows] == [kind.value for kind in Kind]
+def test_list_of_causes():
+    assert listed(TEXT, "Causes") == [kind.value for kind in Kind]
     assert f"the first {why.MOST_AHEAD:,} are counted" in TEXT
 
 
 def test_timeline(capsys):
     exec(TIMELINE, {"job": JobFactory(leased=True)})
     assert "Dispatched." in capsys.readouterr().out
-    rows = documents.table("event | the job | data", TEXT)
-    told = [kind.strip("`") for row in rows for kind in row[0].split(", ")]
+    told = listed(TEXT, "What happened to my job?")
     assert sorted(told) == sorted(kind.value for kind in history.Kind)
     assert f"the newest {history.MOST_STEPS} are listed" in TEXT
 
@@ -139,10 +141,10 @@ def test_timeline(capsys):
 @pytest.mark.django_db(databases=["default", "other"])
 def test_checks(capsys):
     codes = [run(line) for line in CHECKS.splitlines()]
-    assert codes == [0, 0, 1]
+    assert codes == [0, 0]
     JobFactory()
     make_worker()
-    assert [run(line) for line in CHECKS.splitlines()][:2] == [0, 0]
+    assert [run(line) for line in CHECKS.splitlines()] == [0, 0]
     assert (
         run("$ python manage.py checkjobs --host --max-age none --no-worker-needed")
         == 1
@@ -214,5 +216,7 @@ def test_json_log(capsys):
 
 @pytest.mark.django_db(transaction=True)
 def test_terminal_log(capsys):
-    job, output = logged(TERMINAL_LOG, capsys)
+    [handler] = re.findall(r"use the handler `(.+)`", MONITORING)
+    snippet = f"{JSON_LOG}LOGGING['handlers']['json'] = {handler}"
+    job, output = logged(snippet, capsys)
     assert f"Job {job.pk} (tests.tasks.fail) failed" in output

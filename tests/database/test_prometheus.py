@@ -91,8 +91,8 @@ def test_scrapes_that_fail(monkeypatch):
 
 
 def test_the_docs_name_the_metrics_that_exist(text):
-    listed = [row[0].strip("`") for row in documents.table("metric", PAGE)]
-    assert listed == re.findall(r"^# TYPE (\w+)", text, re.M)
+    listed = re.findall(r"^- `(leasequeue_\w+)`", PAGE, re.M)
+    assert sorted(listed) == sorted(re.findall(r"^# TYPE (\w+)", text, re.M))
     names = re.compile(r"leasequeue_\w+")
     assert {*names.findall(ALERTS + DASHBOARD)} <= {*names.findall(text)}
 

@@ -8,7 +8,6 @@ from django.core.management import call_command
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Queue
 from tests import documents, tasks
-from tests.job_rows import temporary_task
 from tests.processes import ROOT
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -44,12 +43,10 @@ def test_pause():
 
 
 def test_run_one_job(capsys):
-    with temporary_task(lambda year: None, name="report") as build_report:
-        run = RUN.replace("run_job(job.pk)", "ended = run_job(job.pk)")
-        exec(run, found := {"build_report": build_report})
+    run = RUN.replace("run_job(job.pk)", "ended = run_job(job.pk)")
+    exec(run, found := {"job": tasks.add.dispatch(3, 4).job})
     assert f'# "{found["ended"]}"' in RUN
-    [line] = documents.blocks("console", TEXT)[2].splitlines()
-    assert line == "$ python manage.py runjobs --job 41"
+    assert "`runjobs --job 41`" in TEXT
     job = tasks.add.dispatch(1, 2).job
     call_command("runjobs", f"--job={job.pk}")
     job.refresh_from_db()

@@ -19,7 +19,6 @@ from django_leasequeue.outcomes import RetryLater, Snoozed
 from django_leasequeue.states import LIMITED
 from django_leasequeue.testing import moving_clock
 from django_leasequeue.worker.supervisor.keeper import BEAT_EVERY
-from tests import documents
 from tests.factories import JobFactory, make_worker
 from tests.job_rows import claim, ids, statements, temporary_task
 from tests.processes import ROOT
@@ -29,10 +28,11 @@ pytestmark = pytest.mark.django_db(databases=["default", "other"])
 
 ADD = "tests.tasks.add"
 # The names that each cause's data may have, as docs/troubleshooting.md tells them.
+CAUSES = (ROOT / "docs/troubleshooting.md").read_text().partition("\n## Causes\n")[2]
 DATA = {
-    kind.strip("`"): set(re.findall(r"`(\w+)`", names))
-    for kind, _, names in documents.table(
-        "kind | the job | data", (ROOT / "docs/troubleshooting.md").read_text()
+    kind: set(re.findall(r"`(\w+)`", names))
+    for kind, names in re.findall(
+        r"^- `(\w+)`(.*(?:\n  .*)*)", CAUSES.partition("\n## ")[0], re.M
     )
 }
 DATA["lease_past"] = DATA["running"]

@@ -574,7 +574,7 @@ def test_w012_a_misspelt_name_of_the_setting(settings, name):
 
 # --- The list of ids
 
-ROW = re.compile(r"^\| `leasequeue\.([EW]\d{3})` \| (.+?) \| (.+?) \|$", re.M)
+ROW = re.compile(r"^- `leasequeue\.([EW]\d{3})`: (.+)$", re.M)
 
 
 def documented():
@@ -582,7 +582,7 @@ def documented():
 
 
 def test_docs_list_exactly_the_ids_of_the_code():
-    """docs/checks.md has one row an id, in order."""
+    """docs/checks.md has one line for each id, in order."""
     package = ROOT / "django_leasequeue"
     sources = [
         *package.glob("checks/*.py"),

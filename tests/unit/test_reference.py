@@ -59,9 +59,14 @@ def named(rows):
 
 
 def test_settings():
-    rows = documents.table("key", page("settings"))
+    per_queue, others = (
+        documents.table("key", section(page("settings"), title))
+        for title in ("Per queue", "For the whole project")
+    )
+    assert set(named(per_queue)) == set(PER_QUEUE)
+    rows = per_queue + others
     assert named(rows) == [*SETTINGS, "QUEUES"]
-    for key, default, per_queue, _ in rows[:-1]:
+    for key, default, _ in rows[:-1]:
         actual = SETTINGS[plain(key)].default
         text = plain(default)
         if text.startswith("Exponential"):
@@ -70,7 +75,6 @@ def test_settings():
             assert read(key, eval(text)) == actual
         else:
             assert eval(text) == (list(actual) if actual == () else actual), key
-        assert (per_queue == "yes") is (plain(key) in PER_QUEUE), key
 
 
 def test_example_of_settings(settings):
@@ -144,18 +148,18 @@ def test_options_of_a_command(name):
     of_all = page("commands").partition("\n## ")[0]
     assert "Every command takes `--database ALIAS`." in of_all
     del mine["--database"]
-    rows = documents.table("option | default", text)
-    assert sorted(plain(row[0]).split()[0] for row in rows) == sorted(mine)
-    for option, default, _ in rows:
-        action, default = mine[plain(option).split()[0]], plain(default)
-        takes_value = len(plain(option).split()) > 1
-        assert takes_value is (action.nargs != 0), option
-        if default == "*":
+    assert re.search(r"exits with 0 if .+, 1 if .+, and 2 if ", of_all)
+    items = re.findall(r"^- (`--.+?`): (.*(?:\n  .*)*)", text, re.M)
+    rows = [(one, said) for some, said in items for one in plain(some).split(", ")]
+    assert sorted(option.split()[0] for option, _ in rows) == sorted(mine)
+    for option, said in rows:
+        flag, *value = option.split()
+        action = mine[flag]
+        assert bool(value) is (action.nargs != 0), option
+        if "`*`, the default" in said:
             assert action.default == "*"
-        elif default in SETTINGS:
-            assert default == action.dest.upper()
-    codes = documents.table("exit code", text) or documents.table("exit code", of_all)
-    assert [row[0] for row in codes[:3]] == ["0", "1", "2"]
+        elif "(settings.md)" in said:
+            assert action.dest.upper() in SETTINGS
 
 
 def test_resumequeue_has_the_options_of_pausequeue_but_one():
@@ -179,10 +183,15 @@ def test_verbs_of_jobs():
     text = section(page("commands"), "jobs")
     filters = ", ".join(row[0] for row in documents.table("filter", text))
     assert "Every verb takes `--json` and `--database`." in text
+    reports, _, changes = text.partition("### Changes to jobs")
+    of_changes = changes.partition("\n- ")[0]
     listed = {
-        plain(verb): {"--json", "--database"}
-        | set(re.findall(r"--[\w-]+", options.replace("filters", filters)))
-        for verb, _, options in documents.table("verb", text)
+        verb: {"--json", "--database"}
+        | set(
+            re.findall(r"--[\w-]+", f"{shared} {said}".replace("(#filters)", filters))
+        )
+        for part, shared in ((reports, ""), (changes, of_changes))
+        for verb, said in re.findall(r"^- `([\w-]+)` (.*(?:\n  .*)*)", part, re.M)
     }
     assert listed == {
         verb: set(own_options(parser)) - {"-h", "--help"}
