@@ -34,7 +34,8 @@ def check_settings(**kwargs: Any) -> list[CheckMessage]:
         names = filter(str.isupper, dir(settings))
         for name in get_close_matches("LEASEQUEUE", names, n=1, cutoff=0.8):
             message = f"The setting {name} is ignored, and LEASEQUEUE is not set."
-            wrong.append(new_message("W012", message, "Is it misspelt?"))
+            hint = "If it is meant for the queue, rename it to LEASEQUEUE."
+            wrong.append(new_message("W012", message, hint))
     return wrong
 
 

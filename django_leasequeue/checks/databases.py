@@ -342,7 +342,7 @@ def _engine(connection: Any, tables: list[str]) -> Iterator[CheckMessage]:
             "E102",
             f"Tables of the queue in database {connection.alias!r} are {' and '.join(others)}"
             ", which has no transactions: jobs of a rolled-back transaction would be run.",
-            "ALTER TABLE … ENGINE=InnoDB.",
+            "Run ALTER TABLE … ENGINE=InnoDB on each of these tables.",
         )
 
 
