@@ -450,8 +450,8 @@ def test_two_callers_that_take_ids_in_opposite_orders(dispatch):
 
 # Each error that docs/dedup.md lists, and where it is tested.
 SHOWN_BY = {
-    "A deadlock": [test_passing_trouble_outside_is_run_again],
-    "A serialization failure": [test_passing_trouble_outside_is_run_again],
+    "A deadlock": [test_passing_trouble_inside_is_not_run_again],
+    "A serialization failure": [test_passing_trouble_inside_is_not_run_again],
     "A locked file": [test_the_wait_for_the_file_is_bounded],
     "A lock wait": [test_the_wait_for_a_rival_is_bounded],
     "The id of another task": [test_the_id_of_another_task],

@@ -30,6 +30,13 @@ def result(code, name="done", **names):
     return found[name]
 
 
+def as_described(section, jobs):
+    """Call the method that a section opens with, and return the first field that it names."""
+    pattern = rf"## {section}\n\n`(\w+)\(\)`.*?`done\.(\w+)`"
+    [(method, field)] = re.findall(pattern, TEXT, re.S)
+    return getattr(getattr(jobs, method)(), field)
+
+
 @pytest.mark.parametrize(
     "traits, report",
     [
@@ -80,7 +87,8 @@ def test_cancel():
 def test_run_now():
     job = JobFactory(queue="reports", scheduled=True)
     JobFactory(scheduled=True)
-    assert Job.objects.filter(queue="reports").run_now().made_due == {job.pk}
+    jobs = Job.objects.filter(queue="reports")
+    assert as_described("Run a delayed job now", jobs) == {job.pk}
 
 
 def test_change():
@@ -106,7 +114,7 @@ def test_force_release():
 def test_remove():
     job = JobFactory(task="shop.tasks.send")
     JobFactory(task="shop.tasks.send", failed=True)
-    assert Job.objects.filter(status="pending").remove().removed == {job.pk}
+    assert as_described("Remove jobs", Job.objects.filter(status="pending")) == {job.pk}
 
 
 @pytest.mark.parametrize(
