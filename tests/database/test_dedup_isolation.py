@@ -200,7 +200,7 @@ def test_the_docs_have_these_levels():
     for databases, level, *cells in documents.table("database", documents.DEDUP):
         if DATABASE in databases.lower():
             level, _, snapshot = level.partition(", innodb_snapshot_isolation ")
-            cells = [set(c.replace("the holder", "right").split(", ")) for c in cells]
+            cells = [set(c.replace("the holder", "right").split(" or ")) for c in cells]
             shown[level, snapshot or None] = tuple(cells)
     assert shown == LEVELS
 
