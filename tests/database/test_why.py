@@ -411,22 +411,22 @@ def test_with_more_live_workers_than_are_read_nothing_is_said_of_what_they_lack(
 )
 def test_a_job_with_an_expiry(seconds, expected):
     job = JobFactory(expires_at=DatabaseNow(seconds))
-    causes = job.why()
-    assert [cause.kind for cause in causes] == expected
-    assert causes[-1].data == {"at": job.expires_at}
-    assert local_time(job.expires_at) in causes[-1].sentence
+    found = causes(job)
+    assert [cause.kind for cause in found] == expected
+    assert found[-1].data == {"at": job.expires_at}
+    assert local_time(job.expires_at) in found[-1].sentence
 
 
 def test_a_rate_holds_it_back_and_then_its_line():
     limits = [{"key": "k", "limit": 1, "per": 3600}]
     _, job = JobFactory.create_batch(2, limits=limits, blocked=LIMITED)
     make_worker()
-    assert job.why()[0].data["ahead"] == 1
+    assert causes(job)[0].data["ahead"] == 1
     claim()
-    assert job.why()[0].kind is Kind.RATE_LIMITED
+    assert causes(job)[0].kind is Kind.RATE_LIMITED
     with moving_clock() as moved:
         moved.move(3600)
-        assert job.why()[0].kind is Kind.IN_LINE
+        assert causes(job)[0].kind is Kind.IN_LINE
 
 
 def test_every_kind_has_a_test():
