@@ -28,7 +28,8 @@ _EXPIRES_IN = """
     CASE WHEN started_at IS NULL OR (status = 'running' AND started_at = last_attempted_at)
     THEN DATE_PART('epoch', expires_at - STATEMENT_TIMESTAMP()) END
 """
-# The columns of a ClaimedRow but for the last two, which the claim changes.
+# The columns of a ClaimedRow but for the last two, which the claim changes. Times come as numbers
+# or text, since Django has the driver make each datetime in Python.
 _COLUMNS = f"""
     priority, DATE_PART('epoch', run_at), concurrency_limit, limits, timeout, {_EXPIRES_IN},
     DATE_PART('epoch', unblocked_at), trace_context, id, queue, task, args, kwargs,
@@ -120,7 +121,7 @@ WHERE status = 'pending' AND id = ANY(ARRAY(
         AND concurrency_key IS NULL
         AND {_NOT_EXPIRED}
     ORDER BY run_at, id LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
-RETURNING {_COLUMNS}, claims, last_attempted_at
+RETURNING {_COLUMNS}, claims, last_attempted_at::text
 """
 # Whether the lane is due, and nothing else needs a claim's attention. NULL if nothing is due.
 # The row without a queue is that of _LIMITS: its `priority` is the `blocked` of limited jobs.
@@ -136,7 +137,7 @@ CLAIM_ONLY_LANE, CLAIM_ONLY_LANE_OF_QUEUES = (
 )
 
 LOCK_DUE = f"""
-SELECT {_COLUMNS}, claims + 1, STATEMENT_TIMESTAMP() FROM leasequeue_job
+SELECT {_COLUMNS}, claims + 1, STATEMENT_TIMESTAMP()::text FROM leasequeue_job
 WHERE status = 'pending' AND blocked = 0 AND suspect = %(suspect)s AND queue = %(queue)s
     AND priority = %(priority)s AND run_at <= STATEMENT_TIMESTAMP()
     AND id <> ALL(%(unwritable)s::bigint[])
@@ -146,7 +147,7 @@ ORDER BY run_at, id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
 LOCK_DUE_LIMITED = _of_limited(LOCK_DUE)
 
 LOCK_ONE = f"""
-SELECT {_COLUMNS}, claims + 1, STATEMENT_TIMESTAMP() FROM leasequeue_job
+SELECT {_COLUMNS}, claims + 1, STATEMENT_TIMESTAMP()::text FROM leasequeue_job
 WHERE id = %(id)s AND status = 'pending' AND blocked IN (0, 1, 4, 5)
     AND {_NOT_EXPIRED}
     AND (%(even_if_not_due)s OR run_at <= STATEMENT_TIMESTAMP())
@@ -160,7 +161,7 @@ WHERE status = 'pending' AND id = ANY(%(ids)s::bigint[])
 """
 
 CLAIMED = f"""
-SELECT {_COLUMNS}, claims, last_attempted_at FROM leasequeue_job
+SELECT {_COLUMNS}, claims, last_attempted_at::text FROM leasequeue_job
 WHERE status = 'running' AND processing_token = %(token)s
 """
 

@@ -380,10 +380,11 @@ def _claimed(
     # The rows of one statement have their time in common.
     times: dict[Any, datetime] = {}
     found = []
-    for *columns, at in _fetch_claimed(rows, name, values):
-        if at not in times:
+    for row in map(list, _fetch_claimed(rows, name, values)):
+        if (at := row[-1]) not in times:
             times[at] = read_time(at, connection)
-        found.append(ClaimedRow._make([*columns, times[at]]))
+        row[-1] = times[at]
+        found.append(tuple.__new__(ClaimedRow, row))
     return found
 
 
@@ -394,7 +395,7 @@ def _fetch_claimed(
     if connection.vendor == "sqlite" and name == "CLAIM" and values["limit"] >= _MANY:
         try:
             texts = fetch(connection, _text("CLAIM_AS_JSON", rows), values)
-            return [json.loads(text) for (text,) in texts]
+            return json.loads(f"[{','.join([text for (text,) in texts])}]")
         except OperationalError as error:
             # Raw SQL can put bytes into any column, which JSON can't hold. Nothing was claimed.
             if "BLOB" not in str(error):
