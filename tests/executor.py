@@ -20,6 +20,7 @@ class Working:
         given = options(**{"threads": 1, "async_tasks": 1, **given})
         self.reach = DatabaseReach("default")
         wake = partial(self.wakes.append, 1)
+        self.most_held = given.most_held
         self.executor = Executor(given, self, self.running, self.stop, wake, self.reach)
 
     def finished(self, token, ids, word):

@@ -85,6 +85,7 @@ class InProcess:
         self, options: WorkerOptions, progress: DrainProgress, shown: bool = True
     ) -> None:
         self._options = replace(options, suspects="between")
+        self.most_held = options.most_held
         self._progress = progress
         self._wakeup = Wakeup()
         self.stop = Stop(self._wakeup.wake)

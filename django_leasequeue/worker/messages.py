@@ -36,11 +36,13 @@ class StartedJobs:
 
     There is a line for each job that the child may hold. It is written as the job starts, and by
     no other job before the outcome is stored. That costs no system call, and the supervisor reads
-    it once the child is dead. `lines`: how many there are, the same on both sides.
+    it once the child is dead.
     """
 
-    def __init__(self, descriptor: int, lines: int) -> None:
-        self._memory = mmap.mmap(descriptor, lines * _LINE.size)
+    def __init__(self, descriptor: int) -> None:
+        self._memory = mmap.mmap(descriptor, 0)
+        # The supervisor decides how many there are, and it may be of another release.
+        self.lines = len(self._memory) // _LINE.size
 
     @classmethod
     def make(cls, lines: int) -> tuple["StartedJobs", int]:
@@ -48,7 +50,7 @@ class StartedJobs:
         descriptor = _anonymous_file()
         try:
             os.ftruncate(descriptor, lines * _LINE.size)
-            return cls(descriptor, lines), descriptor
+            return cls(descriptor), descriptor
         except BaseException:
             os.close(descriptor)
             raise
@@ -94,7 +96,7 @@ class SupervisorLink(Protocol):
     def started(self, job: ClaimedJob, line: int) -> None:
         """Report that a job is about to be run: from now on it may end the process.
 
-        `line`: a number below `options.most_held`, its own until its outcome is stored.
+        `line`: a number below `most_held`, its own until its outcome is stored.
         """
 
     def began(self, job: ClaimedJob, task: TaskOptions, deadline: float) -> None:
@@ -114,6 +116,11 @@ class SupervisorLink(Protocol):
 
     def solo_due(self) -> None:
         """Report that solo jobs are due, which this process leaves to another."""
+
+    @property
+    def most_held(self) -> int:
+        """How many jobs this process may hold."""
+        ...
 
     @property
     def gives_back(self) -> bool:
@@ -219,6 +226,7 @@ class PipeToSupervisor:
 
     def __init__(self, sender: Sender, board: StartedJobs, drain: bool) -> None:
         self._sender, self._board, self._drain = sender, board, drain
+        self.most_held = board.lines
         # False once the supervisor is gone.
         self.gives_back = True
 

@@ -13,7 +13,7 @@ from django_leasequeue.jobs.queues import QueueSelection
 # them to another, run only them, or run one between others whenever nothing else runs.
 SOLO_CHOICES = ("leave", "only", "between")
 # Jobs of one claim, which holds their rows locked for as long as it takes.
-LARGEST_CLAIM = 500
+LARGEST_CLAIM = 1000
 _LIMITS = ("stop_after", "max_jobs", "max_memory")
 
 

@@ -22,6 +22,7 @@ from django_leasequeue.outcomes import (
     Succeeded,
 )
 from django_leasequeue.states import Status
+from django_leasequeue.worker.child import settler
 from tests.factories import JobFactory
 from tests.helpers import failing
 from tests.job_rows import (
@@ -644,3 +645,19 @@ def test_a_large_group_tells_which_successes_were_written(lost):
     expected = [Verdict.LOST] * lost + [Verdict.WRITTEN] * (60 - lost)
     assert [result.verdict for result in results] == expected
     assert Job.objects.filter(status=Status.SUCCEEDED, attempts=1).count() == 60 - lost
+
+
+def test_the_largest_group_fits_one_statement():
+    """Results, progress and times of their own make the most parameters."""
+    count = settler._LARGEST_GROUP
+    Job.objects.dispatch_many(add.spec(number, 0) for number in range(count))
+    jobs = claim(count)
+    for job in jobs:
+        job.began_at, job.seconds = job.received_at, job.id
+        job.unstored_progress = json.dumps({"done": job.id})
+    results = Job.objects.settle([(job, Succeeded(str(job.id))) for job in jobs])
+    assert [result.verdict for result in results] == [Verdict.WRITTEN] * count
+    stored = Job.objects.values_list("id", "result", "run_seconds", "progress")
+    assert list(stored.order_by("id")) == [
+        (job.id, job.id, job.id, {"done": job.id}) for job in jobs
+    ]

@@ -5,7 +5,7 @@ import uuid
 
 import pytest
 
-from django_leasequeue.worker.messages import StartedJobs
+from django_leasequeue.worker.messages import PipeToSupervisor, StartedJobs
 
 TOKENS = [uuid.uuid4() for _ in range(3)]
 
@@ -16,7 +16,7 @@ def board(request, monkeypatch):
     if not request.param:
         monkeypatch.delattr(os, "memfd_create", raising=False)
     ours, descriptor = StartedJobs.make(2)
-    theirs = StartedJobs(descriptor, 2)
+    theirs = StartedJobs(descriptor)
     os.close(descriptor)
     yield ours, theirs
     ours.close()
@@ -30,6 +30,12 @@ def test_the_last_job_of_each_place_stands_on_it(board):
     assert {(TOKENS[0], 2**63 - 1), (TOKENS[1], 7)} == ours.read()
     theirs.write(0, TOKENS[2], 8)
     assert {(TOKENS[2], 8), (TOKENS[1], 7)} == ours.read()
+
+
+def test_a_child_may_hold_as_many_jobs_as_the_supervisor_has_made_places(board):
+    """A supervisor of an older release makes fewer than the child would."""
+    _, theirs = board
+    assert PipeToSupervisor(None, theirs, drain=False).most_held == 2
 
 
 def test_a_place_that_was_never_used_tells_of_no_job(board):

@@ -98,7 +98,7 @@ class Executor:
         # The runs whose task is being called, in a thread or a coroutine.
         self._active: set[Run] = set()
         # How many jobs may be held, each with a line in StartedJobs, and the free lines.
-        self._most_held = options.most_held
+        self._most_held = leases.most_held
         self._lines = deque(range(self._most_held))
         # How many places have to be free before the loop is woken, and whether it was.
         self._wake_from, self._woken = 1, False

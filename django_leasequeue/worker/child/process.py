@@ -93,7 +93,7 @@ def work(bootstrap: Bootstrap, failure: BaseException | None, early: list[int]) 
 
 
 def _reports(bootstrap: Bootstrap, options: WorkerOptions) -> PipeToSupervisor:
-    board = StartedJobs(bootstrap.board, options.most_held)
+    board = StartedJobs(bootstrap.board)
     return PipeToSupervisor(Sender(bootstrap.reports), board, options.drain)
 
 

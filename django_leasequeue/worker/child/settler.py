@@ -28,7 +28,7 @@ from django_leasequeue.worker.threads import essential_thread
 
 # SQLite allows 32,766 parameters a statement, and a group holds its row locks for as long
 # as it takes to write.
-_LARGEST_GROUP = 500
+_LARGEST_GROUP = 1000
 # Seconds between two writes while claimed jobs wait. A write costs as much as two quick jobs,
 # however few outcomes it has.
 _GATHER = 0.01
