@@ -37,6 +37,7 @@ from django_leasequeue.db.errors import (
 from django_leasequeue.db.inserts import (
     bulk_insert_returns_ids,
     first_inserted_id,
+    has_init_receivers,
     insert_columns,
     insert_from,
     insert_row,

@@ -9,6 +9,7 @@ import json
 import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -28,9 +29,11 @@ from django_leasequeue.db.transactions import is_read_committed
 # Parameters of one statement: PostgreSQL's protocol counts them in 16 bits. For MySQL the
 # driver puts them into the text. SQLite is asked.
 _PARAMETERS = {"postgresql": 65_535, "mysql": sys.maxsize}
-# For MySQL's JSON_TABLE: the rows from which it pays, and the longest text. Longer ones could
-# exceed a packet, since they are escaped twice, or the server's sort buffer.
-_MANY_ROWS, _SHORT_TEXT = 100, 1000
+# Rows from which PostgreSQL's pipeline mode pays, and MySQL's JSON_TABLE.
+_MANY_ROWS = 100
+# The longest text for JSON_TABLE. Longer ones could exceed a packet, since they are escaped twice,
+# or the server's sort buffer.
+_SHORT_TEXT = 1000
 # Values that these fields store as they are.
 _AS_IT_IS = {str: models.CharField, int: models.IntegerField}
 # Texts that may stand in a statement between quotes.
@@ -106,9 +109,16 @@ def insert_rows(
 
 
 def insert_columns(
-    rows: models.QuerySet[Any], new: Mapping[str, list[Any]], texts: Collection[str]
+    rows: models.QuerySet[Any],
+    new: Mapping[str, list[Any]],
+    texts: Collection[str],
+    meanwhile: Callable[[], None] | None = None,
 ) -> list[int] | None:
-    """Do as insert_rows(), given for each field its value in every row."""
+    """Do as insert_rows(), given for each field its value in every row.
+
+    `meanwhile`: work that must not use the database. It is called once, if possible while the
+    server is inserting.
+    """
     connection = transaction.get_connection(rows.db)
     common = shape(connection, rows.model, tuple(sorted(new)))
     [total] = set(map(len, new.values()))
@@ -121,13 +131,33 @@ def insert_columns(
     ids: list[int] = []
     with connection.cursor() as cursor:
         for sql, params, count in _statements(connection, common, columns):
-            if _can_return_ids(connection, count):
-                cursor.execute(sql + returning(connection, rows.model), params)
+            returns_ids = _can_return_ids(connection, count)
+            ending = returning(connection, rows.model) if returns_ids else ""
+            overlaps = meanwhile is not None and count >= _MANY_ROWS
+            with _pipeline(connection) if overlaps else nullcontext():
+                cursor.execute(sql + ending, params)
+                if meanwhile is not None:
+                    meanwhile()
+                    meanwhile = None
+            if returns_ids:
                 ids += told_ids(cursor, count)
-            else:
-                cursor.execute(sql, params)
-                ids += [cursor.lastrowid] if count == 1 else []
+            elif count == 1:
+                ids.append(cursor.lastrowid)
     return ids if len(ids) == total else None
+
+
+@contextmanager
+def _pipeline(connection: Any) -> Iterator[None]:
+    """Have statements return once they are sent; their rows and errors come at the block's end.
+
+    Only psycopg 3 can do that, with libpq 14 or later. Other drivers wait as usual.
+    """
+    pipeline = getattr(connection.Database, "Pipeline", None)
+    if pipeline is None or not pipeline.is_supported():
+        yield
+        return
+    with connection.wrap_database_errors, connection.connection.pipeline():
+        yield
 
 
 def _can_return_ids(connection: Any, count: int) -> bool:
@@ -519,7 +549,7 @@ def loaded(rows: QuerySet[Any], values: dict[str, Any]) -> Any:
 def _all_loaded(rows: QuerySet[Any], each: list[dict[str, Any]]) -> list[Any]:
     model: Any = rows.model
     alias = rows.db
-    if _has_init_receivers(model):
+    if has_init_receivers(model):
         names = [field.attname for field in model._meta.concrete_fields]
         return [
             model.from_db(alias, names, [values.get(name, DEFERRED) for name in names])
@@ -535,7 +565,7 @@ def _all_loaded(rows: QuerySet[Any], each: list[dict[str, Any]]) -> list[Any]:
     return instances
 
 
-def _has_init_receivers(model: type[Model]) -> bool:
+def has_init_receivers(model: type[Model]) -> bool:
     """Whether a receiver of a signal has to be told that an instance is made."""
     # Mostly there is none for any model. This is asked for each row of many.
     if not (pre_init.receivers or post_init.receivers):

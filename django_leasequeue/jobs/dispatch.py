@@ -160,13 +160,12 @@ def dispatch_many(
     return _store_many(rows, wanted)
 
 
-def is_plain(series: Series) -> bool:
+def is_plain(rows: QuerySet[Any], series: Series) -> bool:
     """Whether dispatch_series() can store these jobs: several that need only their rows."""
     first = series.first
-    needs_more = first.dedup or first.sqlite_problem
-    return (
-        bool(series.others) and first.is_one_row and not (needs_more or _is_observed())
-    )
+    needs_more = first.dedup or first.sqlite_problem or not first.is_one_row
+    is_watched = _is_observed() or db.has_init_receivers(rows.model)
+    return len(series.args) > 1 and not (needs_more or is_watched)
 
 
 def dispatch_series(rows: QuerySet[Any], series: Series) -> list[Any]:

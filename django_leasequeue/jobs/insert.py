@@ -7,7 +7,7 @@ that they supersede.
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import lru_cache
-from operator import add, itemgetter
+from operator import add
 from typing import Any
 from uuid import uuid4
 
@@ -31,6 +31,7 @@ from django_leasequeue.states import (
     LIMITED_AWAITS_GROUP,
     Status,
 )
+from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.job_spec import PreparedJob, Series
 
 # Rows and bytes of arguments for one INSERT. 4 MiB is a quarter of the smallest default
@@ -96,28 +97,37 @@ def insert_many(
 
 
 def insert_series(rows: QuerySet[Any], series: Series) -> list[Any]:
-    """Insert the jobs of a series, all or none, and return them with their ids."""
-    first = series.first
-    values, texts = first.values, first.texts
-    each = [(values["args"], values["kwargs"], texts["args"], texts["kwargs"])]
-    each += series.others
-    # Not by zip(), whose iterator for each job would set off the garbage collector.
-    args, kwargs, args_texts, kwargs_texts = (
-        list(map(itemgetter(place), each)) for place in range(4)
-    )
-    mark = _mark(rows)
-    shared = _columns(first) | mark
-    sizes = list(map(add, map(len, args_texts), map(len, kwargs_texts)))
-    ids: list[int] = []
+    """Insert the jobs of a series, all or none, and return them with their ids.
+
+    Not for a model whose instances are announced by a signal: they get their ids last.
+    """
+    shared = _columns(series.first)
+    sizes = list(map(add, map(len, series.args), map(len, series.kwargs)))
+    jobs: list[Any] = []
     with _explained(rows), db.write_transaction(rows):
         for start, end in _chunks(sizes):
-            new = {name: [value] * (end - start) for name, value in shared.items()}
-            new |= {"args": args_texts[start:end], "kwargs": kwargs_texts[start:end]}
-            told = db.insert_columns(rows, new, TEXTS)
-            ids += told or _marked_ids(rows, mark, end - start)
-        return db.inserted_alike(
-            rows, shared, {"id": ids, "args": args, "kwargs": kwargs}
-        )
+            texts = {"args": series.args[start:end], "kwargs": series.kwargs[start:end]}
+            jobs += _insert_alike(rows, shared, texts)
+    return jobs
+
+
+def _insert_alike(
+    rows: QuerySet[Any], columns: dict[str, Any], texts: dict[str, list[str]]
+) -> list[Any]:
+    """Insert jobs that have the same `columns`, and each its own `texts`; return them."""
+    count, mark = len(texts["args"]), _mark(rows)
+    shared = columns | mark
+    jobs: list[Any] = []
+
+    def make_jobs() -> None:
+        own = {name: serialization.load_each(texts[name]) for name in texts}
+        jobs.extend(db.inserted_alike(rows, shared, own))
+
+    new = {name: [value] * count for name, value in shared.items()} | texts
+    told = db.insert_columns(rows, new, TEXTS, meanwhile=make_jobs)
+    for job, pk in zip(jobs, told or _marked_ids(rows, mark, count), strict=True):
+        job.id = pk
+    return jobs
 
 
 def _insert_in_chunks(

@@ -63,8 +63,6 @@ TaskLike: TypeAlias = "HasOptions | DjangoTask[..., Any] | str"
 Followed: TypeAlias = "int | Job | Dispatch | TaskResult[..., Any] | JobSpec | Group"
 #: What a job can follow.
 After: TypeAlias = "Followed | Sequence[Followed] | QuerySet[Job] | None"
-# Checked arguments: args and kwargs as a worker will see them, then the JSON of each.
-Arguments: TypeAlias = tuple[list[Any], dict[str, Any], str, str]
 LONGEST_GROUP = 255
 AT_ONCE = timedelta(0)
 _NO_LIMITS = limit_columns([])
@@ -196,7 +194,9 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
     task = registry.resolve(spec.task)
     registry.check_discoverable(task)
     max_bytes = conf.max_argument_bytes
-    args, kwargs, args_text, kwargs_text = _arguments(spec, task, max_bytes)
+    args_text, kwargs_text = _arguments(spec, task, max_bytes)
+    # Copies, as a worker will see them.
+    args, kwargs = serialization.load_each([args_text, kwargs_text])
     meta = _as_dict("meta", spec.meta)
     meta_text = _json("meta", meta, max_bytes, _STORED_IN_JSON)
     queue, priority, group = task.queue, task.priority, spec.group
@@ -214,7 +214,7 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
     elif task.dedup is not None:
         dedup = task.dedup_for(args, kwargs)
         # The task's function may have changed them in place.
-        args, kwargs = serialization.load(args_text), serialization.load(kwargs_text)
+        args, kwargs = serialization.load_each([args_text, kwargs_text])
     limits, supersedes = _limits(spec, task, queue, args, kwargs)
     values = {
         "task": task.name,
@@ -253,16 +253,22 @@ class Series(NamedTuple):
     """Jobs that follow each other in a batch, and differ only in their arguments."""
 
     first: PreparedJob
-    # Of the jobs after the first.
-    others: list[Arguments]
+    # The JSON texts of all jobs, beginning with the first.
+    args: list[str]
+    kwargs: list[str]
+
+    @classmethod
+    def of(cls, first: PreparedJob) -> "Series":
+        """Return a series of one job."""
+        return cls(first, [first.texts["args"]], [first.texts["kwargs"]])
 
     def jobs(self) -> list[PreparedJob]:
         """Return each job as prepare_job() would."""
-        return [self.first, *map(self.job_with, self.others)]
+        return [self.first, *map(self.job_with, self.args[1:], self.kwargs[1:])]
 
-    def job_with(self, arguments: Arguments) -> PreparedJob:
+    def job_with(self, args_text: str, kwargs_text: str) -> PreparedJob:
         """Return a job like the first, with other arguments."""
-        args, kwargs, args_text, kwargs_text = arguments
+        args, kwargs = serialization.load_each([args_text, kwargs_text])
         job = PreparedJob(*_all_fields(self.first))  # a fifth of the time of replace()
         job.values = job.values | {"args": args, "kwargs": kwargs, "meta": {}}
         job.texts = {"args": args_text, "kwargs": kwargs_text}
@@ -298,14 +304,15 @@ def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[Series]
                     else spec[3:] == NO_OPTIONS
                 )
             ):
-                series, arguments = batch[-1], _arguments(spec, task, max_bytes)
+                series, (args, kwargs) = batch[-1], _arguments(spec, task, max_bytes)
                 if (origin := current_origin()) == series.first.dispatched_by:
-                    series.others.append(arguments)
+                    series.args.append(args)
+                    series.kwargs.append(kwargs)
                 else:
-                    batch.append(Series(series.job_with(arguments), []))
+                    batch.append(Series.of(series.job_with(args, kwargs)))
                     batch[-1].first.dispatched_by = origin
             else:
-                batch.append(Series(prepare_job(spec), []))
+                batch.append(Series.of(prepare_job(spec)))
                 task = _shared_task(spec)
                 options = None if spec[3:] == NO_OPTIONS else spec[3:]
         except Exception as error:
@@ -325,10 +332,10 @@ def _shared_task(spec: JobSpec) -> TaskOptions | None:
     return task if from_arguments == mutable == (None, None, None) else None
 
 
-def _arguments(spec: JobSpec, task: TaskOptions, max_bytes: int) -> Arguments:
-    """Check the arguments of a spec, and return copies of them with their JSON."""
+def _arguments(spec: JobSpec, task: TaskOptions, max_bytes: int) -> tuple[str, str]:
+    """Check the arguments of a spec; return the JSON of its args and of its kwargs."""
     if type(spec.args) is tuple and type(spec.kwargs) is dict:  # as a call gives them
-        args, kwargs = [*spec.args], {**spec.kwargs}
+        args, kwargs = [*spec.args], spec.kwargs
     else:
         args, kwargs = _as_list(spec.args), _as_dict("kwargs", spec.kwargs)
     try:
@@ -337,19 +344,11 @@ def _arguments(spec: JobSpec, task: TaskOptions, max_bytes: int) -> Arguments:
         _refuse_misplaced(task, kwargs, error)
         raise
     args_text = serialization.flat_json(args)
-    # Only nested values have to be read back: of flat ones, the list or dict is a copy already.
     if args_text is None or len(args_text) > max_bytes:
         args_text = serialization.dump(
             args, what="args", max_bytes=max_bytes, names=task.positional
         )
-        args = serialization.load(args_text)
-    if not kwargs:
-        return args, kwargs, args_text, "{}"
-    kwargs_text = serialization.flat_json(kwargs)
-    if kwargs_text is None or len(kwargs_text) > max_bytes:
-        kwargs_text = _json("kwargs", kwargs, max_bytes)
-        kwargs = serialization.load(kwargs_text)
-    return args, kwargs, args_text, kwargs_text
+    return args_text, _json("kwargs", kwargs, max_bytes) if kwargs else "{}"
 
 
 def _refuse_misplaced(

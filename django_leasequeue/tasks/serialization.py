@@ -83,6 +83,11 @@ def load(text: str) -> Any:
         raise ValueError("The JSON text is nested too deeply.") from None
 
 
+def load_each(texts: Sequence[str]) -> list[Any]:
+    """Return the values of texts that dump() has made, far quicker than one by one."""
+    return load(f"[{','.join(texts)}]")
+
+
 def try_dump_result(value: Any, max_bytes: int) -> tuple[str | None, str | None]:
     """Return (JSON text, None) for a returned value, or (None, why it is not kept)."""
     try:

@@ -1,22 +1,32 @@
 """dispatch_many: ids in order on every database, all or nothing, one job an id."""
 
+import contextlib
 import datetime as dt
 
 import pytest
-from django.db import DatabaseError, connection, transaction
+from django.db import (
+    DatabaseError,
+    IntegrityError,
+    OperationalError,
+    connection,
+    transaction,
+)
 from django.db.models.signals import post_init
+from django.test.utils import CaptureQueriesContext
 
-from django_leasequeue import Dedup, JobSpec
+from django_leasequeue import Dedup, JobSpec, db
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import DedupConflict
 from django_leasequeue.jobs import insert
 from django_leasequeue.models.job import Dependency, Expiry, GroupWait, Job
 from django_leasequeue.outcomes import Succeeded
+from tests.callers import caller
 from tests.factories import JobFactory
-from tests.helpers import failing
+from tests.helpers import DEADLINE, failing, paused
 from tests.job_rows import (
     claim,
+    connected_with,
     connection_lost,
     deadlock,
     ending_after,
@@ -248,17 +258,113 @@ def test_no_insert_from_a_select_where_a_replica_could_give_other_ids():
     assert not any("JSON_TABLE" in sql for sql in seen)
 
 
-def test_an_error_while_the_instances_are_made_stores_nothing():
-    def refuse(**kwargs):
-        raise ZeroDivisionError
+def long_series():
+    return [add.spec(number, 0) for number in range(100)]
 
-    post_init.connect(refuse, sender=Job)
+
+def refuse(*args, **kwargs):
+    raise ZeroDivisionError
+
+
+@contextlib.contextmanager
+def told_of_instances(receiver):
+    post_init.connect(receiver, sender=Job)
     try:
-        with pytest.raises(ZeroDivisionError):
-            many([add.spec(1, 2), add.spec(3, 4)])
+        yield
     finally:
-        post_init.disconnect(refuse, sender=Job)
+        post_init.disconnect(receiver, sender=Job)
+
+
+def test_an_error_of_a_receiver_of_instances_stores_nothing():
+    with told_of_instances(refuse), pytest.raises(ZeroDivisionError):
+        many([add.spec(1, 2), add.spec(3, 4)])
     assert not Job.objects.exists()
+
+
+def test_a_receiver_of_instances_sees_their_ids_and_may_query():
+    seen = []
+
+    def look(instance, **kwargs):
+        seen.append(Job.objects.filter(pk=instance.pk).exists())
+
+    with told_of_instances(look):
+        many(long_series())
+    assert seen == [True] * 100
+
+
+@pytest.mark.django_db(transaction=True)
+def test_an_error_while_the_instances_are_made_stores_nothing(monkeypatch):
+    monkeypatch.setattr(db, "inserted_alike", refuse)
+    with pytest.raises(ZeroDivisionError):
+        many(long_series())
+    assert not Job.objects.exists()
+
+
+needs_pipeline = pytest.mark.skipif(
+    not hasattr(connection.Database, "Pipeline"), reason="psycopg 3 has pipelines"
+)
+
+
+def execute(sql, *params):
+    with connection.cursor() as cursor:
+        cursor.execute(sql, params)
+
+
+@needs_pipeline
+@pytest.mark.django_db(transaction=True)
+def test_the_instances_are_made_before_the_server_answers():
+    with caller() as dispatcher, caller() as blocker:
+        blocker.begin()
+        blocker.do(execute, "LOCK TABLE leasequeue_job")
+        with paused(db, "inserted_alike", after=True) as made:
+            answers = dispatcher.start(many, long_series())
+            made.wait()
+            dispatcher.wait_until_blocked()
+            made.resume()
+        blocker.rollback()
+        assert in_order(answers.result(DEADLINE))
+
+
+@needs_pipeline
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("block", [contextlib.nullcontext, transaction.atomic])
+def test_a_long_series_that_the_server_refuses_raises_djangos_error(block):
+    """The connection, and the caller's transaction, can be used afterwards."""
+    kept = JobFactory()
+    sequence = "pg_get_serial_sequence('leasequeue_job', 'id')"
+    execute(f"SELECT setval({sequence}, %s, false)", kept.pk)
+    with block():
+        with pytest.raises(IntegrityError) as caught:
+            many(long_series())
+        assert "sqlsequencereset" in caught.value.__notes__[0]
+        assert set(table()) == {kept.pk}
+        assert in_order(many(long_series()))
+
+
+@needs_pipeline
+@pytest.mark.django_db(transaction=True)
+def test_a_connection_that_is_cut_under_a_long_series_raises_djangos_error():
+    with caller() as dispatcher, paused(db, "inserted_alike") as making:
+        pid = dispatcher.do(lambda: connection.connection.info.backend_pid)
+        answers = dispatcher.start(many, long_series())
+        making.wait()
+        execute("SELECT pg_terminate_backend(%s, %s)", pid, int(DEADLINE * 1000))
+        making.resume()
+        with pytest.raises(OperationalError):
+            answers.result(DEADLINE)
+    assert not Job.objects.exists()
+
+
+@needs_pipeline
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("binding", [False, True])
+def test_a_long_series_is_among_the_queries_that_django_logs(binding):
+    with connected_with(server_side_binding=binding):
+        with CaptureQueriesContext(connection) as logged:
+            answers = many(long_series())
+        [sql] = [one["sql"] for one in logged if one["sql"].startswith("INSERT")]
+    assert "FROM UNNEST" in sql
+    assert in_order(answers)
 
 
 # --- All or nothing
