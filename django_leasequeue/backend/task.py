@@ -265,7 +265,7 @@ def _of_queues(queues: Any, where: str) -> Iterator[CheckMessage]:
         yield _error(
             "E404",
             f"{where} is a string, so each letter would be read as a queue name.",
-            f"[{queues!r}]",
+            f"Write [{queues!r}].",
         )
         return
     for name in queues:
