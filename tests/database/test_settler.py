@@ -18,6 +18,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Released, RetryLater, Snoozed, Succeeded
 from django_leasequeue.states import Status
 from django_leasequeue.worker import database
+from django_leasequeue.worker.child import settler
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.child.settler import Settler
 from django_leasequeue.worker.database import TimeLimit
@@ -366,3 +367,26 @@ def test_outcomes_are_gathered_only_while_claimed_jobs_wait(
     settling.settler.close(60)
     assert written == groups
     assert len(others) == 3 - sum(groups)
+
+
+@pytest.mark.parametrize(
+    ("waits_for", "largest", "pauses"),
+    [(99, 1000, 3), (1, 1000, 1), (99, 2, 2)],
+    ids=["at the longest", "until no job waits", "until the group is full"],
+)
+def test_gathering_ends(settling, refuse, monkeypatch, waits_for, largest, pauses):
+    """One outcome comes in each pause."""
+    first, *others = runs(6)
+    written = refuse(None, lambda pairs: False)
+
+    def end_one(seconds):
+        if others:
+            settling.put(others.pop(), Succeeded())
+        settling.has_backlog = 5 - len(others) < waits_for
+
+    monkeypatch.setattr(settler, "time", SimpleNamespace(sleep=end_one))
+    monkeypatch.setattr(settler, "_LARGEST_GROUP", largest)
+    settling.has_backlog = True
+    settling.put(first, Succeeded())
+    eventually(lambda: len(settling.words) > pauses)
+    assert written[:2] == [1, pauses]

@@ -29,9 +29,10 @@ from django_leasequeue.worker.threads import essential_thread
 # SQLite allows 32,766 parameters a statement, and a group holds its row locks for as long
 # as it takes to write.
 _LARGEST_GROUP = 1000
-# Seconds between two writes while claimed jobs wait. A write costs as much as two quick jobs,
-# however few outcomes it has.
-_GATHER = 0.01
+# While claimed jobs wait, the settler sleeps this long between two writes, up to so many times. A
+# write costs as much as two quick jobs, however few outcomes it has. But jobs whose outcomes are
+# not written yet run again if the process is killed.
+_GATHER, _GATHERINGS = 0.01, 3
 # Seconds until an outcome is tried again whose row is locked, doubled up to the second one.
 _FIRST_BUSY_PAUSE, _LONGEST_BUSY_PAUSE = 0.02, 1.0
 # Failures right before the server answers again, after which an outcome itself is suspected
@@ -99,12 +100,19 @@ class Settler:
                 ready = self._take_ready()
                 if ready:
                     self._write(ready)
-                    if len(ready) < _LARGEST_GROUP and self._has_backlog():
-                        time.sleep(_GATHER)
+                    self._gather()
                 elif closing and not self._waiting:
                     return
         finally:
             connections.close_all()
+
+    def _gather(self) -> None:
+        """Sleep while more outcomes are about to come, and the next group is not full."""
+        for _ in range(_GATHERINGS):
+            ended = len(self._waiting) + self._inbox.qsize()
+            if ended >= _LARGEST_GROUP or not self._has_backlog():
+                return
+            time.sleep(_GATHER)
 
     def _collect(self, closing: bool) -> bool:
         """Wait for entries, or until one is to be tried again; return whether to close."""
