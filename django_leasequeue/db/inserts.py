@@ -150,10 +150,12 @@ def insert_columns(
 def _pipeline(connection: Any) -> Iterator[None]:
     """Have statements return once they are sent; their rows and errors come at the block's end.
 
-    Only psycopg 3 can do that, with libpq 14 or later. Other drivers wait as usual.
+    Only psycopg 3 can do that, with libpq 14 or later. Other drivers wait as usual, and so does a
+    connection with execute wrappers: they expect the answer, and some send two statements in one
+    text, which a pipeline refuses. That covers tasks, whose JobTimeout a pipeline would hide.
     """
     pipeline = getattr(connection.Database, "Pipeline", None)
-    if pipeline is None or not pipeline.is_supported():
+    if pipeline is None or connection.execute_wrappers or not pipeline.is_supported():
         yield
         return
     with connection.wrap_database_errors, connection.connection.pipeline():

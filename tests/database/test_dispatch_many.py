@@ -9,6 +9,7 @@ from django.db import (
     IntegrityError,
     OperationalError,
     connection,
+    connections,
     transaction,
 )
 from django.db.models.signals import post_init
@@ -23,7 +24,7 @@ from django_leasequeue.models.job import Dependency, Expiry, GroupWait, Job
 from django_leasequeue.outcomes import Succeeded
 from tests.callers import caller
 from tests.factories import JobFactory
-from tests.helpers import DEADLINE, failing, paused
+from tests.helpers import failing, in_thread, paused
 from tests.job_rows import (
     claim,
     connected_with,
@@ -300,9 +301,15 @@ def test_an_error_while_the_instances_are_made_stores_nothing(monkeypatch):
     assert not Job.objects.exists()
 
 
-needs_pipeline = pytest.mark.skipif(
-    not hasattr(connection.Database, "Pipeline"), reason="psycopg 3 has pipelines"
-)
+@pytest.fixture
+def pipeline(monkeypatch):
+    if not hasattr(connection.Database, "Pipeline"):
+        pytest.skip("psycopg 3 has pipelines")
+    # Jobs that other tests ran in this thread have left some.
+    monkeypatch.setattr(connections["default"], "execute_wrappers", [])
+
+
+needs_pipeline = pytest.mark.usefixtures("pipeline")
 
 
 def execute(sql, *params):
@@ -313,16 +320,33 @@ def execute(sql, *params):
 @needs_pipeline
 @pytest.mark.django_db(transaction=True)
 def test_the_instances_are_made_before_the_server_answers():
-    with caller() as dispatcher, caller() as blocker:
+    with caller() as blocker, paused(db, "inserted_alike", after=True) as made:
         blocker.begin()
         blocker.do(execute, "LOCK TABLE leasequeue_job")
-        with paused(db, "inserted_alike", after=True) as made:
-            answers = dispatcher.start(many, long_series())
+        with in_thread(lambda: many(long_series())) as dispatcher:
             made.wait()
-            dispatcher.wait_until_blocked()
             made.resume()
-        blocker.rollback()
-        assert in_order(answers.result(DEADLINE))
+            blocker.rollback()
+    assert in_order(dispatcher.result())
+
+
+@needs_pipeline
+def test_a_wrapper_may_put_a_statement_before_a_long_series():
+    """As django-pghistory does."""
+    counts = []
+
+    def prefix(execute, sql, params, many, context):
+        if sql.startswith("INSERT"):
+            sql = f"SET LOCAL shop.user_id = 7; {sql}"
+        done = execute(sql, params, many, context)
+        if "INSERT" in sql:
+            context["cursor"].nextset()
+            counts.append(context["cursor"].rowcount)
+        return done
+
+    with connection.execute_wrapper(prefix):
+        assert in_order(many(long_series()))
+    assert counts == [100]
 
 
 @needs_pipeline
@@ -343,15 +367,16 @@ def test_a_long_series_that_the_server_refuses_raises_djangos_error(block):
 
 @needs_pipeline
 @pytest.mark.django_db(transaction=True)
-def test_a_connection_that_is_cut_under_a_long_series_raises_djangos_error():
-    with caller() as dispatcher, paused(db, "inserted_alike") as making:
-        pid = dispatcher.do(lambda: connection.connection.info.backend_pid)
-        answers = dispatcher.start(many, long_series())
-        making.wait()
-        execute("SELECT pg_terminate_backend(%s, %s)", pid, int(DEADLINE * 1000))
-        making.resume()
-        with pytest.raises(OperationalError):
-            answers.result(DEADLINE)
+def test_a_connection_that_is_cut_under_a_long_series_raises_djangos_error(monkeypatch):
+    def cut(*args):
+        pid = connection.connection.info.backend_pid
+        with caller() as other:
+            other.do(execute, "SELECT pg_terminate_backend(%s, 60000)", pid)
+        return []
+
+    monkeypatch.setattr(db, "inserted_alike", cut)
+    with pytest.raises(OperationalError):
+        many(long_series())
     assert not Job.objects.exists()
 
 
