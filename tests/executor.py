@@ -14,13 +14,13 @@ from tests.workers import options
 class Working:
     """Runs an executor of one thread, and notes what became of its jobs."""
 
-    def __init__(self, **given):
+    def __init__(self, most_held=None, **given):
         self.words, self.lines, self.running, self.wakes = {}, {}, HeldRuns(), []
         self.stop = Stop(lambda: None)
         given = options(**{"threads": 1, "async_tasks": 1, **given})
         self.reach = DatabaseReach("default")
         wake = partial(self.wakes.append, 1)
-        self.most_held = given.most_held
+        self.most_held = most_held or given.most_held
         self.executor = Executor(given, self, self.running, self.stop, wake, self.reach)
 
     def finished(self, token, ids, word):

@@ -6,7 +6,7 @@ are JSON objects, one a line, over a pipe in each direction. Which jobs a child 
 in memory that both share, so that it is known whatever ends the child: see StartedJobs.
 
 A supervisor starts its next child from the files of a newer release if they were installed
-meanwhile. So messages keep their names and keys, and the memory its size.
+meanwhile. So messages keep their names and keys, and the memory its layout.
 """
 
 import json

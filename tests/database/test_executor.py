@@ -241,8 +241,10 @@ def test_a_job_keeps_its_line_of_the_board_until_its_outcome_is_stored(working):
     eventually(lambda: len(working.executor._lines) == working.executor._most_held)
 
 
-def test_nothing_is_claimed_while_too_much_is_not_stored(working, monkeypatch):
-    monkeypatch.setattr(working.executor, "_most_held", options.LARGEST_CLAIM + 1)
+def test_nothing_is_claimed_while_too_much_is_not_stored(request):
+    """The supervisor says how much that is."""
+    working = Working(most_held=options.LARGEST_CLAIM + 1)
+    request.addfinalizer(lambda: working.executor.close(60, 0))
     with paused(JobQuerySet, "settle") as pause:
         jobs = [tasks.add.dispatch(1, number).job for number in range(2)]
         working.start_all()

@@ -369,6 +369,19 @@ def test_outcomes_are_gathered_only_while_claimed_jobs_wait(
     assert len(others) == 3 - sum(groups)
 
 
+def test_long_results_go_in_several_groups(settling, refuse):
+    """Together they would be more than MariaDB takes in one statement."""
+    first, *others = runs(21)
+    written = refuse(None, lambda pairs: False)
+    with paused(QUERYSET, "settle") as pause:
+        settling.put(first, Succeeded())
+        pause.wait()
+        for run in others:
+            settling.put(run, Succeeded(f'"{run.job.id:x<1000000}"'))
+    assert {settling.word(run) for run in others} == {"succeeded"}
+    assert written == [1, 5, 5, 5, 5]
+
+
 @pytest.mark.parametrize(
     ("waits_for", "largest", "pauses"),
     [(99, 1000, 3), (1, 1000, 1), (99, 2, 2)],
@@ -379,7 +392,10 @@ def test_gathering_ends(settling, refuse, monkeypatch, waits_for, largest, pause
     first, *others = runs(6)
     written = refuse(None, lambda pairs: False)
 
+    after_writes = []
+
     def end_one(seconds):
+        after_writes.append(len(written))
         if others:
             settling.put(others.pop(), Succeeded())
         settling.has_backlog = 5 - len(others) < waits_for
@@ -390,3 +406,4 @@ def test_gathering_ends(settling, refuse, monkeypatch, waits_for, largest, pause
     settling.put(first, Succeeded())
     eventually(lambda: len(settling.words) > pauses)
     assert written[:2] == [1, pauses]
+    assert after_writes.count(1) == pauses

@@ -29,6 +29,9 @@ from django_leasequeue.worker.threads import essential_thread
 # SQLite allows 32,766 parameters a statement, and a group holds its row locks for as long
 # as it takes to write.
 _LARGEST_GROUP = 1000
+# Characters of results after which a group takes no more outcomes. Escaped, they stay within
+# MariaDB's default max_allowed_packet of 16 MiB.
+_MOST_TEXT = 4 * 2**20
 # While claimed jobs wait, the settler sleeps this long between two writes, up to so many times. A
 # write costs as much as two quick jobs, however few outcomes it has. But jobs whose outcomes are
 # not written yet run again if the process is killed.
@@ -133,9 +136,15 @@ class Settler:
         now = clock.now()
         ready: list[Entry] = []
         later: list[Entry] = []
+        size = 0
         for entry in self._waiting:
-            is_ready = entry.not_before <= now and len(ready) < _LARGEST_GROUP
-            (ready if is_ready else later).append(entry)
+            is_full = len(ready) == _LARGEST_GROUP or size >= _MOST_TEXT
+            if is_full or entry.not_before > now:
+                later.append(entry)
+                continue
+            ready.append(entry)
+            if type(entry.outcome) is Succeeded and entry.outcome.result is not None:
+                size += len(entry.outcome.result)
         self._waiting = later
         return ready
 
