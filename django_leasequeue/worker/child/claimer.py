@@ -29,7 +29,7 @@ from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.threads import Wakeup
 
 # Seconds between two looks for leases that have ended: no job waits urgently for those, and
-# the look is one more statement, of which an idle worker is to send less than two a second.
+# the look is one more statement, of which an idle worker is to send about two a second.
 # More often where leases are short: that part of the shortest.
 _EXPIRED_EVERY, _EXPIRED_AT_LEAST = 5.0, 1.0
 _PART_OF_A_LEASE = 60
