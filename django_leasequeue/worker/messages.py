@@ -226,9 +226,12 @@ class PipeToSupervisor:
 
     def __init__(self, sender: Sender, board: StartedJobs, drain: bool) -> None:
         self._sender, self._board, self._drain = sender, board, drain
-        self.most_held = board.lines
         # False once the supervisor is gone.
         self.gives_back = True
+
+    @property
+    def most_held(self) -> int:
+        return self._board.lines
 
     def announce(self, token: UUID) -> bool:
         return self._sender.send({"do": "announce", "token": token.hex}, _SEND_WAIT)
