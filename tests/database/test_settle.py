@@ -652,12 +652,12 @@ def test_the_largest_group_fits_one_statement():
     count = settler._LARGEST_GROUP
     Job.objects.dispatch_many(add.spec(number, 0) for number in range(count))
     jobs = claim(count)
-    for job in jobs:
-        job.began_at, job.seconds = job.received_at, job.id
+    for number, job in enumerate(jobs):
+        job.began_at, job.seconds = job.received_at, number
         job.unstored_progress = json.dumps({"done": job.id})
     results = Job.objects.settle([(job, Succeeded(str(job.id))) for job in jobs])
     assert [result.verdict for result in results] == [Verdict.WRITTEN] * count
     stored = Job.objects.values_list("id", "result", "run_seconds", "progress")
     assert list(stored.order_by("id")) == [
-        (job.id, job.id, job.id, {"done": job.id}) for job in jobs
+        (job.id, job.id, number, {"done": job.id}) for number, job in enumerate(jobs)
     ]
