@@ -152,7 +152,8 @@ def _pipeline(connection: Any) -> Iterator[None]:
 
     Only psycopg 3 can do that, with libpq 14 or later. Other drivers wait as usual, and so does a
     connection with execute wrappers: they expect the answer, and some send two statements in one
-    text, which a pipeline refuses. That covers tasks, whose JobTimeout a pipeline would hide.
+    text, which a pipeline refuses. A task's connection always has a wrapper. That matters, since
+    psycopg would replace a JobTimeout in a pipeline with its own error.
     """
     pipeline = getattr(connection.Database, "Pipeline", None)
     if pipeline is None or connection.execute_wrappers or not pipeline.is_supported():

@@ -99,7 +99,8 @@ def insert_many(
 def insert_series(rows: QuerySet[Any], series: Series) -> list[Any]:
     """Insert the jobs of a series, all or none, and return them with their ids.
 
-    Not for a model whose instances are announced by a signal: they get their ids last.
+    The instances are made before their ids are known, so the model must have no receiver of
+    pre_init or post_init: see dispatch.is_plain().
     """
     shared = _columns(series.first)
     sizes = list(map(add, map(len, series.args), map(len, series.kwargs)))
