@@ -1,7 +1,7 @@
-"""Dependencies: store what a follower waits for, keep its predecessors, and read their results.
+"""Dependencies: store what a follower waits for, and keep its predecessors.
 
 A follower is a job that was dispatched with `after`; the jobs that it names are its predecessors.
-followers.py starts or cancels it.
+followers.py starts or cancels it, and predecessors.py reads their results.
 
 Retention must not remove a predecessor while the follower's dispatch is uncommitted. So the
 dispatch locks the predecessor's row. Code that removes a row locks it first, and looks for
@@ -10,15 +10,14 @@ followers in a later statement, which sees each dispatch that had the lock befor
 
 from collections.abc import Iterable
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any
 
 from django.db.models import OuterRef, Q, QuerySet, Subquery
 from django.db.models.lookups import IsNull
 
 from django_leasequeue import db
-from django_leasequeue.exceptions import JobGone, Snooze, UnknownTask
+from django_leasequeue.exceptions import JobGone, UnknownTask
 from django_leasequeue.jobs.actions import RERUN_FOR, ROWS, batches
-from django_leasequeue.jobs.wait import result_of
 from django_leasequeue.states import AWAITS_JOBS, FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import Place, PreparedJob
@@ -32,8 +31,6 @@ UNFINISHED = [Status.PENDING, Status.RUNNING]
 # Seconds that the transaction of a dispatch is assumed to last at most. An unfinished predecessor
 # with a longer retention needs no lock, which would hold up its worker.
 _LONGEST_TRANSACTION = 3600
-# Seconds for which a follower snoozes while a predecessor is run again.
-_SNOOZE = 5
 
 
 def table(rows: QuerySet[Any]) -> QuerySet[Any]:
@@ -176,47 +173,3 @@ def followers_of(
     if group is not None:
         found.update(ids.filter(group=group)[:most])
     return sorted(found)[:most]
-
-
-class Predecessor(NamedTuple):
-    """How a job has ended that the running job follows.
-
-    `status`: "succeeded", "failed", "cancelled", or "removed" if its row is gone. `result`: what
-    its task returned; None unless it has succeeded.
-    """
-
-    id: int
-    status: str
-    result: Any
-
-
-def predecessors(rows: QuerySet[Any], pk: int) -> list[Predecessor]:
-    """Return the predecessors of a running job: see JobContext.predecessors()."""
-    own = table(rows).filter(job_id=pk).order_by("pk")
-    columns = ("predecessor_id", "predecessor__status", "predecessor__result")
-    found: dict[int, Predecessor] = {}
-    for group, even_if_failed, *named in own.values_list(
-        "group", "even_if_failed", *columns
-    ):
-        for job, status, result in [named] if group is None else _members(rows, group):
-            if status in UNFINISHED:
-                raise Snooze(_SNOOZE)
-            if status != Status.SUCCEEDED and not even_if_failed:
-                _raise_for(rows, job)
-            found[job] = Predecessor(job, status or REMOVED, result)
-    return list(found.values())
-
-
-def _members(rows: QuerySet[Any], group: str) -> QuerySet[Any]:
-    # A job that has never ended was added to the group after the follower's wait was over.
-    members = rows.filter(group=group).exclude(status__in=UNFINISHED, round=1)
-    return members.order_by("pk").values_list("pk", "status", "result")
-
-
-def _raise_for(rows: QuerySet[Any], pk: int) -> None:
-    """Raise what a wait raises for a job without a result."""
-    job = rows.filter(pk=pk).first()
-    if job is None:
-        raise JobGone(pk)
-    result_of(job)
-    raise Snooze(_SNOOZE)  # it was retried a moment ago

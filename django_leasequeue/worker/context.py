@@ -12,8 +12,8 @@ from django.db import router
 from django.db.models import QuerySet
 
 from django_leasequeue.exceptions import JobCancelled, JobRunAborted
-from django_leasequeue.jobs import dependencies
 from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.predecessors import Predecessor, predecessors
 from django_leasequeue.tasks import errors, serialization
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.log import redactor
@@ -205,7 +205,7 @@ class JobContext(DjangoContext):
             serialization.dump(said, what="progress", max_bytes=_PROGRESS_BYTES)
         )
 
-    def predecessors(self) -> list[dependencies.Predecessor]:
+    def predecessors(self) -> list[Predecessor]:
         """Read `id`, `status` and `result` of the jobs that this one follows.
 
         They come in the order of `after`, and by id within a group. A predecessor may have been
@@ -215,9 +215,9 @@ class JobContext(DjangoContext):
         """
         model = apps.get_model("leasequeue", "Job")
         using = self.database or router.db_for_write(model)
-        return dependencies.predecessors(QuerySet(model, using=using), self.job_id)
+        return predecessors(QuerySet(model, using=using), self.job_id)
 
-    async def apredecessors(self) -> list[dependencies.Predecessor]:
+    async def apredecessors(self) -> list[Predecessor]:
         """See predecessors()."""
         return await sync_to_async(self.predecessors)()
 
