@@ -70,6 +70,7 @@ OPTIONAL = {
         "last_suppressed_at",
         "concurrency_key",
         "concurrency_limit",
+        "superseded_by",
         "limits",
         "blocked",
         "schedule",
@@ -212,13 +213,14 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
             (
                 *_texts("concurrency_key"),
                 "concurrency_limit",
+                "superseded_by",
                 "blocked",
                 "awaited_group",
             ),
             *_values("limits"),
             ("schedule", *_times("tick")),
         ),
-        group(_("Lease tokens"), ("processing_token", "last_token")),
+        group(_("Lease tokens"), ("processing_token", "last_token", "nonce")),
     )
 
     def has_see_arguments_permission(self, request: HttpRequest) -> bool:

@@ -65,6 +65,7 @@ class PendingRequests(NamedTuple):
 
     rerun: bool
     cancel: bool
+    superseded_by: int | None
     may_go: bool
 
 
@@ -74,15 +75,18 @@ def columns_of(
     """Return the columns to write for this outcome, given what was asked meanwhile."""
     columns = _by_outcome(job, outcome)
     # A dispatch that asked for another run comes first: its work must not be lost. A cancel
-    # that the run did not look for still keeps the job from going back to pending.
+    # that the task did not check for still ends the job as cancelled, unless it has succeeded.
     if asked.rerun:
         # Of the outcome only errors and events are kept. The columns of the new round come first,
         # since MySQL would otherwise read next arguments that are emptied already.
         carried_over = {"errors", "events"} & columns.keys()
         columns = new_round() | {name: columns[name] for name in carried_over}
         columns["status"] = Status.PENDING
-    elif asked.cancel and isinstance(outcome, RetryLater | Snoozed | Released):
+    elif asked.cancel and not isinstance(outcome, Succeeded):
         columns = {**columns, **cancelled()}
+        columns.pop("run_at", None)
+    elif asked.superseded_by is not None and columns["status"] is Status.PENDING:
+        columns = _as_superseded(columns, asked.superseded_by, job.database_time())
         columns.pop("run_at", None)
     # In this order: MySQL reads the token before it is emptied.
     return {
@@ -214,6 +218,7 @@ def rows_to_release(rows: QuerySet[Any]) -> QuerySet[Any]:
         "claims",
         "rerun",
         "cancel_requested_at",
+        "superseded_by",
         "errors",
         "attempts",
         "suspect",
@@ -224,6 +229,11 @@ def rows_to_release(rows: QuerySet[Any]) -> QuerySet[Any]:
         "now",
         named=True,
     )
+
+
+def requests_of(row: Any) -> tuple[bool, bool, int | None]:
+    """Return what was asked of a running job; jobs with equal requests are released alike."""
+    return row.rerun, row.cancel_requested_at is not None, row.superseded_by
 
 
 def release_columns(
@@ -237,11 +247,14 @@ def release_columns(
     word for the job's events, or None for no event. A dispatch that asked for another run
     comes before a cancel: its work must not be lost.
     """
+    superseded_by = None
     if row.rerun:
         # A new round has counts of its own.
         changes: dict[str, Any] = {**new_round(), "status": Status.PENDING}
     elif row.cancel_requested_at is not None:
         changes = cancelled()
+    elif row.superseded_by is not None:
+        changes, superseded_by = {}, row.superseded_by
     else:
         changes = {"status": Status.PENDING}
         if death is not None:
@@ -257,12 +270,22 @@ def release_columns(
             started_at=row.last_attempted_at,
         )
         changes["errors"] = errors_with(row.errors, entry, conf.max_errors)
+    elif why == BY_HAND:
+        changes |= event_by_user(RELEASED, row.now, why=why)
     elif why is not None:
         since = row.last_attempted_at and row.last_attempted_at.isoformat()
         changes |= event(
             RELEASED, row.now, worker=row.worker, started_at=since, why=why
         )
+    if superseded_by is not None:
+        changes = _as_superseded(changes, superseded_by, row.now)
     return {**changes, "processing_until": None, "processing_token": None}
+
+
+def _as_superseded(columns: dict[str, Any], by: int, at: datetime) -> dict[str, Any]:
+    """Return the columns that end a run, changed so that they cancel the superseded job."""
+    line = Value(_event_line(SUPERSEDED, at, {"job": by}), output_field=TextField())
+    return {**columns, **cancelled(), **_with_line(line, columns.get("events"))}
 
 
 def not_started() -> dict[str, Any]:
@@ -292,6 +315,7 @@ def new_round() -> dict[str, Any]:
         **reset_columns(),
         "rerun": False,
         "cancel_requested_at": None,
+        "superseded_by": None,
         "expires_at": None,
         "run_at": db.DatabaseNow(),
     }
@@ -455,8 +479,9 @@ def _event_line(kind: str, at: datetime, facts: dict[str, Any]) -> str:
     return _line({"kind": kind, "at": at.astimezone(UTC).isoformat(), **known})
 
 
-def _with_line(line: Any) -> dict[str, Any]:
-    before = Coalesce(F("events"), Value(""), output_field=TextField())
+def _with_line(line: Any, before: Any = None) -> dict[str, Any]:
+    if before is None:
+        before = Coalesce(F("events"), Value(""), output_field=TextField())
     return {"events": Right(Concat(before, line, output_field=TextField()), LONGEST)}
 
 

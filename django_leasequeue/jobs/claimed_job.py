@@ -195,6 +195,7 @@ _ROW_NOW = (
     "processing_token",
     "last_token",
     "cancel_requested_at",
+    "superseded_by",
     "worker",
     "lasts",
 )

@@ -4,9 +4,10 @@ That is the groups that they wait for, the checks of their expiry, and the cance
 that they supersede.
 """
 
+import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import lru_cache
+from functools import lru_cache, partial
 from operator import add
 from typing import Any
 from uuid import uuid4
@@ -57,7 +58,7 @@ def insert(
 
     `seconds`: how long it may wait for a rival of its dedup id, in autocommit mode.
     """
-    columns = _columns(wanted)
+    columns = _columns(_new_nonce(), wanted)
     if seconds is not None:
         columns["created_at"] = db.BoundedNow(seconds)
     with _explained(rows):
@@ -80,7 +81,7 @@ def insert_many(
         # Without row locks, as on SQLite, one transaction writes at a time.
         if ordered == keyed or not db.has_row_locks(rows):
             return _insert_in_chunks(rows, wanted, suppressed)
-        new = list(map(_columns, wanted, suppressed))
+        new = list(map(partial(_columns, _new_nonce()), wanted, suppressed))
         if (ids := db.reserve_ids(rows, len(new))) is not None:
             for columns, pk in zip(new, ids, strict=True):
                 columns["id"] = pk
@@ -102,7 +103,7 @@ def insert_series(rows: QuerySet[Any], series: Series) -> list[Any]:
     The instances are made before their ids are known, so the model must have no receiver of
     pre_init or post_init: see dispatch.is_plain().
     """
-    shared = _columns(series.first)
+    shared = _columns(_new_nonce(), series.first)
     sizes = list(map(add, map(len, series.args), map(len, series.kwargs)))
     jobs: list[Any] = []
     with _explained(rows), db.write_transaction(rows):
@@ -137,7 +138,7 @@ def _insert_in_chunks(
     jobs = []
     for start, end in _chunks([one.size for one in wanted]):
         some = wanted[start:end]
-        new = list(map(_columns, some, suppressed[start:end]))
+        new = list(map(partial(_columns, _new_nonce()), some, suppressed[start:end]))
         _insert_chunk(rows, new)
         jobs += [_job(rows, *pair) for pair in zip(some, new, strict=True)]
     return jobs
@@ -209,7 +210,12 @@ def _marked_ids(rows: QuerySet[Any], mark: dict[str, Any], count: int) -> list[i
     return list(marked.order_by("pk").values_list("pk", flat=True)[:count])
 
 
-def _columns(wanted: PreparedJob, suppressed: int = 0) -> dict[str, Any]:
+def _new_nonce() -> int:
+    # Not from `random`, which a project may seed. 53 bits survive JSON in any language.
+    return secrets.randbits(53)
+
+
+def _columns(nonce: int, wanted: PreparedJob, suppressed: int = 0) -> dict[str, Any]:
     """Return a job's row by column, without columns that have their default."""
     values, texts, dedup = wanted.values, wanted.texts, wanted.dedup
     columns = {
@@ -218,6 +224,7 @@ def _columns(wanted: PreparedJob, suppressed: int = 0) -> dict[str, Any]:
         "priority": values["priority"],
         "run_at": wanted.run_at or (_now(wanted.delay) if wanted.delay else _NOW),
         "created_at": _NOW,
+        "nonce": nonce,
     }
     if values["kwargs"]:
         columns["kwargs"] = texts["kwargs"]

@@ -19,10 +19,9 @@ from django_leasequeue.conf import conf
 from django_leasequeue.jobs.actions import in_batches
 from django_leasequeue.jobs.changes import (
     BY_HAND,
-    RELEASED,
-    event_by_user,
     not_started,
     release_columns,
+    requests_of,
     rows_to_release,
 )
 from django_leasequeue.jobs.claimed_job import ClaimedJob
@@ -211,7 +210,7 @@ def _alike(found: Iterable[Any], death: str | None, why: str | None) -> Any:
     """Return the rows in groups that share an update; nearly always it is one group."""
     groups = defaultdict(list)
     for row in found:
-        plain = death is None and not row.rerun and row.cancel_requested_at is None
+        plain = death is None and not any(requests_of(row))
         # One claim may have taken jobs of several lanes, each at its own time.
         since = None if why is None else row.last_attempted_at
         own = None if plain else row.pk
@@ -241,10 +240,10 @@ def _written(
 class ReleaseResult(NamedTuple):
     """What became of the jobs of a forced release, by id.
 
-    `released`: they are pending, and no worker has them. `cancelled`: that was asked for
-    before, so they have ended. `claimed_since`: they run, but not the run that was meant.
-    `not_running`: they were pending, or had ended. `busy`: another transaction has locked the
-    row; ask again. `gone`: their rows were removed.
+    `released`: they are pending, and no worker has them. `cancelled`: they have ended, since
+    they had been asked to stop or were superseded. `claimed_since`: they run, but not the run that
+    was meant. `not_running`: they were pending, or had ended. `busy`: another transaction has
+    locked the row; ask again. `gone`: their rows were removed.
     """
 
     released: set[int]
@@ -280,12 +279,9 @@ def _force_some(
         # Rows that get the same columns share an update; nearly always all do.
         groups = defaultdict(list)
         for row in meant:
-            groups[row.rerun, row.cancel_requested_at is not None].append(row)
+            groups[requests_of(row)].append(row)
         for group in groups.values():
-            changes = {
-                **release_columns(group[0], death=None),
-                **event_by_user(RELEASED, group[0].now, why=BY_HAND),
-            }
+            changes = release_columns(group[0], death=None, why=BY_HAND)
             some = {row.pk for row in group}
             db.with_ids(rows, some, status=Status.RUNNING).update(**changes)
             ended = changes["status"] == Status.CANCELLED

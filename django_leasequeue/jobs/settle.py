@@ -26,6 +26,7 @@ from django_leasequeue.jobs.changes import (
     PendingRequests,
     columns_of,
     progress_of,
+    requests_of,
     results_of,
     run_times_of,
 )
@@ -240,15 +241,12 @@ def _lock(
         free = no_window_lasts()
     held = {}
     for some in by_buffer.values():
-        for pk, claims, rerun, cancel_requested_at, is_free in db.lock_available(
-            _lasting(rows, some, token_only)
-            .annotate(may_go=free)
-            .order_by("pk")
-            .values_list("pk", "claims", "rerun", "cancel_requested_at", "may_go")
+        lasting = _lasting(rows, some, token_only).annotate(may_go=free).order_by("pk")
+        requests = ("rerun", "cancel_requested_at", "superseded_by")
+        for row in db.lock_available(
+            lasting.values_list("pk", "claims", *requests, "may_go", named=True)
         ):
-            held[pk, claims] = PendingRequests(
-                rerun, cancel_requested_at is not None, is_free
-            )
+            held[row.pk, row.claims] = PendingRequests(*requests_of(row), row.may_go)
     return held
 
 
@@ -384,5 +382,6 @@ def _cancelled(job: ClaimedJob, outcome: Outcome, row: Any) -> bool:
     """Whether this outcome's write ended the job as cancelled, and not a later cancel."""
     if row["status"] != Status.CANCELLED or row["claims"] != job.claims:
         return False
-    # Only a cancel that was asked for while the job ran sets this column.
-    return isinstance(outcome, Cancelled) or row["cancel_requested_at"] is not None
+    # These columns are set only while the job runs.
+    was_asked = row["cancel_requested_at"] or row["superseded_by"]
+    return isinstance(outcome, Cancelled) or was_asked is not None

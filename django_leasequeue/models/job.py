@@ -160,6 +160,12 @@ class Job(models.Model):
     run_seconds = models.FloatField(_("run time in seconds"), null=True)
     # OpenTelemetry's headers of its dispatch; null without the setting TRACING.
     trace_context = JSONTextField(_("trace context"), null=True)
+    # A random number that tells this job from another with the same id: a database hands out ids
+    # again after a failover or a restore that lost commits, and SQLite after a rollback. The jobs
+    # of a batch share one. Null if an earlier release dispatched the job.
+    nonce = models.BigIntegerField(_("nonce"), null=True)
+    # The newer job that superseded this one while it ran: it is cancelled instead of requeued.
+    superseded_by = models.BigIntegerField(_("superseded by"), null=True)
 
     objects: ClassVar[JobManager] = JobManager()
 

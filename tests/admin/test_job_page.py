@@ -141,6 +141,7 @@ def test_what_a_job_has_something_in_is_shown(admin_client):
     values = {
         "next_args": [],
         "next_kwargs": {},
+        "superseded_by": 7,
         "progress": 0,
         "cancel_requested_at": NOON,
         "dedup_id": "k",

@@ -116,13 +116,19 @@ def test_asked_job_does_not_go_back_to_pending(asked, outcome):
     assert len(job.errors) == isinstance(outcome, RetryLater)
 
 
-@pytest.mark.parametrize(
-    ("outcome", "status"),
-    [(Succeeded("3"), Status.SUCCEEDED), (Failed(ERROR), Status.FAILED)],
-)
-def test_a_run_that_ends_by_itself_keeps_its_outcome(asked, outcome, status):
-    Job.objects.settle([(asked, outcome)])
-    assert Job.objects.get(pk=asked.id).status == status
+def test_a_run_that_succeeds_keeps_its_outcome(asked):
+    Job.objects.settle([(asked, Succeeded("3"))])
+    assert Job.objects.get(pk=asked.id).status == Status.SUCCEEDED
+
+
+def test_a_run_that_fails_for_good_is_cancelled_and_keeps_its_error(asked):
+    [settled] = Job.objects.settle([(asked, Failed(ERROR))])
+    job = Job.objects.get(pk=asked.id)
+    assert (job.status, job.errors, settled.cancelled) == (
+        Status.CANCELLED,
+        [ERROR],
+        True,
+    )
 
 
 def test_asked_job_is_not_recovered(asked):

@@ -71,7 +71,7 @@ def test_a_new_job():
         "blocked": False,
     }
     for name, value in stored.items():
-        if name not in ("id", "created_at", "run_at"):
+        if name not in ("id", "nonce", "created_at", "run_at"):
             assert value == expected.get(name), name
 
 

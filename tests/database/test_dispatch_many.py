@@ -162,7 +162,7 @@ def test_111_the_same_as_one_by_one(settings):
             singles.append(row(answer.job))
     for left, right in zip(bulk, singles, strict=True):
         # last_token holds the mark by which MySQL's rows are read back.
-        for name in ("id", "last_token"):
+        for name in ("id", "nonce", "last_token"):
             left.pop(name), right.pop(name)
         # Times from now on are compared by their distance from the row's own start.
         for values in (left, right):
@@ -208,7 +208,7 @@ def test_a_series_is_stored_as_one_by_one(options, settings):
         for values in (stored, single):
             start = values.pop("created_at")
             values["run_at"] -= options.get("run_at", start)
-            del values["id"], values["last_token"]
+            del values["id"], values["nonce"], values["last_token"]
         assert stored == single
     for name in ("args", "kwargs", "meta", "errors", "_state"):
         assert len({id(getattr(job, name)) for job in jobs}) == 3, name

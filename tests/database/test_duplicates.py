@@ -296,6 +296,7 @@ DEFAULTS = {
     "run_started_at": None,
     "run_seconds": None,
     "trace_context": None,
+    "superseded_by": None,
     "limits": None,
     "unblocked_at": None,
 }
@@ -329,7 +330,7 @@ def observation(holder, one, after):
     }
     # The id is looked at by the way, and the token marks a bulk insert.
     assert new.pop("dedup_id") == holder["dedup_id"]
-    del new["id"]
+    del new["id"], new["nonce"]
     new.pop("last_token", None)
     return one.outcome.value, "new", changed, new
 

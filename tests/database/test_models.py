@@ -106,6 +106,8 @@ def test_job_starts_as():
         "run_started_at": None,
         "run_seconds": None,
         "trace_context": None,
+        "nonce": None,
+        "superseded_by": None,
     }
 
 

@@ -313,12 +313,11 @@ def test_rerun_without_new_arguments():
 
 @each_outcome
 def test_cancel_that_the_run_did_not_look_for(outcome):
-    """It keeps the job from going back to pending; a job that has ended has ended."""
+    """The job ends as cancelled, unless it has succeeded."""
     job = held()
     Job.objects.filter(pk=job.id).update(cancel_requested_at=DatabaseNow())
     settled = settle(job, outcome)
-    ended = {Succeeded: Status.SUCCEEDED, Failed: Status.FAILED}
-    status = ended.get(type(outcome), Status.CANCELLED)
+    status = Status.SUCCEEDED if isinstance(outcome, Succeeded) else Status.CANCELLED
     assert row(job)["status"] == status
     assert settled.cancelled is (status == Status.CANCELLED)
     assert row(job)["finished_at"] is not None
