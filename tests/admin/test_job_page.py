@@ -123,6 +123,7 @@ OFTEN_EMPTY = [
     *("released_dedup_id", "dedup_holder", "dedup_hold", "dedup_ttl", "dedup_until"),
     *("rerun", "suppressed", "last_suppressed_at", "concurrency_key", "blocked"),
     "concurrency_limit",
+    "superseded_by",
     *("awaited_group", "schedule", "tick"),
 ]
 
