@@ -25,6 +25,7 @@ DJANGO_DB = {
     "concurrency": pytest.mark.django_db(transaction=True),
     # Both, since Django's own checks connect to every database when a command starts.
     "crash": pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+    "model": pytest.mark.django_db(transaction=True),
     "admin": pytest.mark.django_db,
     # The server's threads see what is committed.
     "browser": pytest.mark.django_db(transaction=True),

@@ -1,0 +1,85 @@
+"""Make the same calls to the reference model and to the real queue, and compare the two."""
+
+from django.db import connection
+
+from tests.model.driver import Driver, rows_of
+from tests.model.reference import Model, call
+
+# Seconds that pass before each call. The longest that the docs let a worker be late is 30.
+TICK = 60
+# The causes of a job that waits only for its turn.
+_TURN = {"next", "behind", "in_line"}
+_REFUSALS = [("raises", name) for name in ("ValueError", "JobGone", "DedupConflict")]
+
+
+class Comparison:
+    """A model and an empty real queue, which must agree after each step."""
+
+    def __init__(self):
+        self.model, self.driver = Model(connection.vendor), Driver()
+        self.calls = []
+        self._explained = {}
+
+    def step(self, call_):
+        """Let a TICK pass, make the call, check followers, compare, and return the answer."""
+        self.calls.append(call_)
+        try:
+            self.apply(call("sleep", seconds=TICK))
+            answer = self.apply(call_)
+            self.apply(call("check_followers"))
+            self.compare()
+        except Exception as error:
+            error.add_note("\n".join(["The calls:", *(f"{c}," for c in self.calls)]))
+            raise
+        return answer
+
+    def apply(self, call_):
+        """Make the call to both, compare the answers, and return the model's."""
+        real, expected = self.driver.apply(call_), self.model.apply(call_)
+        if not agrees(call_, real, expected, self.model):
+            raise AssertionError(f"{call_} answers {real}, and the model {expected}.")
+        return expected
+
+    def compare(self):
+        """Compare the rows, and why() of each job whose row or causes have changed."""
+        expected = rows_of(self.model)
+        if found := differences(self.driver.rows(), expected):
+            raise AssertionError("\n".join(found))
+        for name, row in expected.items():
+            state = row, self.model.why(name)
+            if self._explained.get(name) != state:
+                self._explained[name] = state
+                self.apply(call("why", job=name))
+
+
+def agrees(call_, real, expected, model):
+    """Whether the docs allow the real answer where the model gives the expected one."""
+    if real == expected:
+        return True
+    if call_.verb == "atomic":
+        answers = zip(call_.arguments["calls"], real, expected, strict=True)
+        return all(agrees(*three, model) for three in answers)
+    if call_.verb in ("dispatch", "dispatch_many", "chain"):
+        # Of several mistakes in one call, any may be reported.
+        return call_.verb != "dispatch" and real in _REFUSALS and expected in _REFUSALS
+    if call_.verb == "why":
+        # Until a claim has found a limit full, its jobs count as waiting for their turn.
+        has_limits = any(job.limits for job in model.jobs.values())
+        return (
+            bool(real)
+            and (has_limits or model.in_transaction)
+            and real - _TURN in (expected - _TURN, expected - _TURN - {"blocked"})
+        )
+    return False
+
+
+def differences(real, expected):
+    """Return a line for each difference between Driver.rows() and rows_of() a model."""
+    if real.keys() != expected.keys():
+        return [f"The jobs are {list(real)}, and in the model {list(expected)}."]
+    return [
+        f"Job {name} has {column}={real[name].get(column)!r}, and in the model {value!r}."
+        for name, row in expected.items()
+        for column, value in row.items()
+        if real[name].get(column) != value
+    ]

@@ -1,0 +1,301 @@
+"""Draw random calls that suit the state of the model.
+
+There are few ids, keys and groups, so that jobs collide. Each example uses only some of the
+features, but those often, so that they meet each other.
+"""
+
+from copy import deepcopy
+from itertools import count
+
+from hypothesis import strategies as st
+
+from tests.model.reference import UNFINISHED, call
+
+FEATURES = [
+    *("dedup", "concurrency", "supersedes", "rate", "after", "groups"),
+    *("delay", "expires", "queues", "tasks", "details"),
+]
+# No duration is whole minutes, so it never ends exactly at a call: see comparison.TICK.
+DURATIONS = [150, 930, 3630]
+# Verbs with their weights.
+CALLERS = {
+    "dispatch": 12, "dispatch_many": 4, "chain": 1, "cancel": 4, "retry": 4, "change": 3,
+    "force_release": 2, "run_now": 1, "remove": 1, "prune": 1, "pause": 1, "resume": 1,
+    "job_cancel": 1, "job_retry": 1, "job_wait": 1, "wait": 1, "why": 1, "sleep": 3, "atomic": 8,
+}  # fmt: skip
+WORKERS = {
+    "claim": 14, "claim_job": 2, "settle": 12, "release": 2, "renew": 1, "progress": 1,
+    "record_step": 2, "predecessors": 3, "cancel_requested": 1,
+}  # fmt: skip
+OUTCOMES = {
+    "Succeeded": [1, 2],
+    "Failed": [None],
+    "RetryLater": [0, 930],
+    "Snoozed": [150],
+    "Cancelled": [None, "by the task"],
+    "Released": ["unstarted", "stopped", "lost"],
+}
+
+
+class RandomCalls:
+    """The calls of one example. The method of each verb returns its arguments, or None."""
+
+    def __init__(self, features):
+        self.features = features
+        # The names of all jobs that were added, including those removed or rolled back since.
+        self._added = []
+        self._names, self._tokens = count(1), count(1)
+        self._draw = self._model = None
+
+    def next(self, draw, model, verbs=CALLERS | WORKERS):
+        """Return a call that can be made to this model. `draw`: returns a value of a strategy."""
+        self._draw, self._model = draw, model
+        self._added += [name for name in model.jobs if name not in self._added]
+        possible = [verb for verb in verbs if self._is_possible(verb)]
+        verb = self._one_of([verb for verb in possible for _ in range(verbs[verb])])
+        return call(verb, **getattr(self, verb)())
+
+    def _is_possible(self, verb):
+        model = self._model
+        if verb in ("dispatch", "dispatch_many", "chain"):
+            return verb != "chain" or "after" in self.features
+        if verb in ("pause", "resume"):
+            return "queues" in self.features
+        if verb == "atomic":
+            return True
+        if verb == "predecessors":
+            return bool(self._runs_of_followers())
+        if verb in WORKERS and not verb.startswith("claim"):
+            return bool(model.runs)
+        return bool(model.jobs)
+
+    # --- Values. Hypothesis shrinks towards the first choice.
+
+    def _one_of(self, choices):
+        return choices[self._draw(st.integers(0, len(choices) - 1))]
+
+    def _maybe(self, times=1, out_of=2):
+        return self._draw(st.integers(0, out_of - 1)) >= out_of - times
+
+    def _uses(self, feature, times=1, out_of=2):
+        return feature in self.features and self._maybe(times, out_of)
+
+    def _job(self, *statuses):
+        """Return the name of a job, which mostly has one of these statuses."""
+        suited = [
+            name for name, job in self._model.jobs.items() if job.status in statuses
+        ]
+        return self._one_of(self._added + suited * (2 + len(self._added)))
+
+    def _jobs(self, *statuses):
+        if self._maybe(1, 4):
+            return list(self._model.jobs)
+        return sorted({self._job(*statuses) for _ in range(self._one_of([1, 1, 2]))})
+
+    def _queue(self):
+        return self._one_of(["default", "other", "capped", "metered"])
+
+    def _group(self):
+        return self._one_of(["g", "h"])
+
+    def _time(self):
+        return self._model.now + self._one_of([*DURATIONS, -150])
+
+    def _run(self):
+        return self._one_of(list(self._model.runs))
+
+    def _token(self):
+        return self._model.runs[self._run()]
+
+    def _runs_of_followers(self):
+        jobs = self._model.jobs.values()
+        return [(j.name, j.claims) for j in jobs if j.status == "running" and j.after]
+
+    # --- Dispatching
+
+    def dispatch(self, earlier=()):
+        spec = {"name": next(self._names), "arg": self._one_of([0, 1, 2])}
+        if self._uses("tasks", 2, 3):
+            spec["task"] = self._one_of(["fleeting", "derived"])
+        if self._uses("queues"):
+            spec["queue"] = self._queue()
+        if self._uses("dedup", 4, 5):
+            spec["dedup"] = self._dedup()
+        if self._uses("delay"):
+            is_delay = self._maybe()
+            spec |= (
+                {"delay": self._one_of(DURATIONS)}
+                if is_delay
+                else {"run_at": self._time()}
+            )
+        if self._uses("expires"):
+            # 65: the next call may claim the job less than ten seconds before its expiry.
+            seconds = self._one_of([*DURATIONS, 65])
+            is_instant = self._maybe(1, 4)
+            at = self._model.now + 60 + seconds
+            spec |= {"expires_at": at} if is_instant else {"expires": seconds}
+        if self._uses("details"):
+            spec["priority"] = self._one_of([1, -1])
+        if self._uses("details", 1, 4):
+            spec |= {"max_attempts": 3, "meta": {"a": spec["arg"]}, "timeout": 30}
+        return spec | self._limits() | self._dependencies(earlier)
+
+    def _dedup(self):
+        dedup = {"id": self._one_of(["id0", "id0", "id1"])}
+        if self._maybe(1, 3):
+            dedup["ttl"] = self._one_of(DURATIONS)
+        if self._maybe(1, 3):
+            dedup["until"] = self._one_of(["finished", "removed"])
+        needs = {"rerun": "id", "replace": "id", "postpone": "replace", "extend": "ttl"}
+        for flag, needed in needs.items():
+            if needed in dedup and self._maybe():
+                dedup[flag] = True
+        return dedup
+
+    def _limits(self):
+        spec = {}
+        supersedes = self._uses("supersedes")
+        if supersedes or self._uses("concurrency", 3, 4):
+            keys = self._one_of([["k"], ["k"], ["k"], ["l"], ["k", "l"], ["l", "k"]])
+            spec["concurrency"] = [(key, self._one_of([1, 1, 2])) for key in keys]
+        if supersedes:
+            spec["supersedes"] = True
+        if self._uses("rate", 2, 3):
+            periods = self._one_of([[930], [930], [150], [150, 930]])
+            spec["rate"] = [("r", self._one_of([1, 1, 2]), per) for per in periods]
+        return spec
+
+    def _dependencies(self, earlier):
+        spec = {}
+        if self._uses("groups"):
+            spec["group"] = self._group()
+        choices = [*earlier, *earlier, *self._model.jobs, *self._added[-3:]]
+        if "groups" in self.features:
+            choices += ["g", "h"] * (1 + len(choices) // 4)
+        if choices and self._uses("after"):
+            spec["after"] = [
+                self._one_of(choices) for _ in range(self._one_of([1, 1, 2]))
+            ]
+            if self._maybe(1, 3):
+                spec["even_if_failed"] = True
+        elif self._uses("groups", 1, 3):
+            spec["after_group"] = self._group()
+        return spec
+
+    def dispatch_many(self):
+        specs = []
+        for _ in range(self._one_of([2, 3, 4])):
+            specs.append(self.dispatch([spec["name"] for spec in specs]))
+        return {"specs": specs}
+
+    def chain(self):
+        sizes = self._one_of([[1, 1], [1, 1, 1], [2, 1], [1, 2, 1]])
+        return {"stages": [[self.dispatch() for _ in range(size)] for size in sizes]}
+
+    # --- Other verbs of callers
+
+    def atomic(self):
+        # Later calls are drawn for the state that the earlier ones leave.
+        draw, model, calls = self._draw, deepcopy(self._model), []
+        for _ in range(self._one_of([1, 2, 2, 3, 4])):
+            verbs = CALLERS | {"atomic": 0 if model.in_transaction else 3, "prune": 0}
+            was_in_transaction, model.in_transaction = model.in_transaction, True
+            calls.append(self.next(draw, model, verbs))
+            model.apply(calls[-1])
+            self._added += [name for name in model.jobs if name not in self._added]
+            model.in_transaction = was_in_transaction
+        return {"calls": calls, "commit": not self._maybe(1, 4)}
+
+    def sleep(self):
+        return {"seconds": self._one_of([120, 900, 1200, 1800, 3600])}
+
+    def cancel(self):
+        return {"jobs": self._jobs(*UNFINISHED)}
+
+    def retry(self):
+        return {"jobs": self._jobs("succeeded", "failed", "cancelled")}
+
+    def run_now(self):
+        return {"jobs": self._jobs("pending")}
+
+    def change(self):
+        values = {
+            "arg": lambda: self._one_of([0, 1, 2]),
+            "priority": lambda: self._one_of([0, 1, -1]),
+            "delay": lambda: self._one_of([0, *DURATIONS]),
+            "run_at": self._time,
+            "queue": self._queue,
+            "max_attempts": lambda: 3,
+        }
+        names = self._one_of([*([name] for name in values), ["arg", "queue", "delay"]])
+        return {
+            "jobs": self._jobs("pending"),
+            **{name: values[name]() for name in names},
+        }
+
+    def force_release(self):
+        jobs = self._jobs("running")
+        return {"jobs": jobs} | ({"claims": {jobs[0]: 1}} if self._maybe(1, 4) else {})
+
+    def remove(self):
+        return {"jobs": self._jobs()}
+
+    wait = remove
+
+    def prune(self):
+        return {}
+
+    def pause(self):
+        return {"queue": self._queue()}
+
+    def resume(self):
+        return {"queue": self._one_of(sorted(self._model.paused) or ["default"])}
+
+    def job_cancel(self):
+        return {"job": self._job()}
+
+    job_retry = job_wait = why = job_cancel
+
+    # --- Workers
+
+    def claim(self):
+        jobs = self._model.jobs.values()
+        queues = sorted({job.queue for job in jobs})
+        queues = self._one_of([queues, queues[::-1], queues[:1], queues[-1:]])
+        claim = {"token": next(self._tokens), "queues": queues}
+        if self._maybe():
+            claim["limit"] = self._one_of([2, 10])
+        if (
+            any(job.suspect and job.status == "pending" for job in jobs)
+            and self._maybe()
+        ):
+            claim["alone"] = True
+        return claim
+
+    def claim_job(self):
+        return {"token": next(self._tokens), "job": self._job("pending")}
+
+    def settle(self):
+        outcomes = []
+        for run in sorted({self._run() for _ in range(self._one_of([1, 1, 3]))}):
+            name = self._one_of(["Succeeded", "Succeeded", "Failed", *OUTCOMES])
+            outcomes.append((run, name, self._one_of(OUTCOMES[name])))
+        return {"outcomes": outcomes}
+
+    def release(self):
+        how = self._one_of(["stopped", "unstarted", "died", "died alone"])
+        return {"token": self._token(), "how": how}
+
+    def renew(self):
+        return {"token": self._token()}
+
+    cancel_requested = renew
+
+    def progress(self):
+        return {"run": self._run(), "value": self._one_of([1, 2])}
+
+    def record_step(self):
+        return {"run": self._run(), "step": self._one_of(["a", "b"])}
+
+    def predecessors(self):
+        return {"run": self._one_of(self._runs_of_followers())}
