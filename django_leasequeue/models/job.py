@@ -440,7 +440,7 @@ class Expiry(models.Model):
 
 
 class Dependency(models.Model):
-    """A job or a group that a job follows. Made and removed with the follower, never changed."""
+    """A job or a group that a job follows. Made and removed with the follower."""
 
     # Ascends in the order in which `after` named them.
     id = models.BigAutoField(primary_key=True)
@@ -466,6 +466,10 @@ class Dependency(models.Model):
     group = ExactCharField(_("group"), max_length=LONGEST_GROUP, null=True)
     # Whether the follower runs however the predecessor has ended.
     even_if_failed = models.BooleanField(_("even if failed"), default=False)
+    # Of a group: how many members the follower has had, and their highest id. Fewer rows up to
+    # that id mean that members were removed. Null in rows of older releases.
+    member_count = models.PositiveIntegerField(null=True)
+    last_member_id = models.BigIntegerField(null=True)
 
     class Meta:
         verbose_name = _("dependency")
