@@ -28,6 +28,7 @@ from django_leasequeue import db
 from django_leasequeue.concurrency import Limit, read_limits, slots
 from django_leasequeue.concurrency.slots import RERUN_FOR, lines_of
 from django_leasequeue.concurrency.window import SECOND, Window, to_datetime, to_micros
+from django_leasequeue.dedup import LARGEST
 from django_leasequeue.fields import NOW
 from django_leasequeue.states import AWAITS_TURN, LIMITED, Status
 
@@ -37,7 +38,7 @@ FRONT = 100
 _LINES = 20
 # A woken job may be cancelled, and a worker may die before it reports a free slot. So a line is
 # checked again after as long as it has stood still, within these bounds.
-_CHECK_SOONEST, _CHECK_LATEST = SECOND, 30 * SECOND
+MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = SECOND, 30 * SECOND
 # How long an empty line is kept after its last start has left the window.
 _KEPT = 3600 * SECOND
 _INDEX = "leasequeue_line_order"
@@ -258,6 +259,11 @@ class Lines:
         times = [self._check_at(line)] if room or outdated else []
         if room < len(front):
             times.append(self._opens_at(line, front[room].limit - room))
+            # A cancel, change or removal of the first job does not update the line. So the line
+            # is polled while a job further back could start under its own, higher limit. Limits
+            # behind a full front are unknown.
+            highest = max(one.limit for one in front) if len(front) < FRONT else LARGEST
+            times.append(max(self._opens_at(line, highest), self._check_at(line)))
         return min(times), bool(woken)
 
     def _check(
@@ -303,7 +309,7 @@ class Lines:
 
     def _check_at(self, line: _Line) -> int:
         still = self._now - line.used_at
-        return self._now + min(max(still, _CHECK_SOONEST), _CHECK_LATEST)
+        return self._now + min(max(still, MIN_POLL_INTERVAL), MAX_POLL_INTERVAL)
 
     def _front(self, line: _Line, queue: str) -> dict[int, _Place]:
         """Return the first places of a queue, enough for all jobs of the claim to leave theirs."""

@@ -79,7 +79,7 @@ def test_two_claims_do_not_both_take_the_last_start():
 @with_row_locks
 def test_a_slot_that_is_freed_while_a_job_joins_the_line(monkeypatch):
     # Else the line's own check would find it.
-    monkeypatch.setattr(lines, "_CHECK_SOONEST", 3600 * lines.SECOND)
+    monkeypatch.setattr(lines, "MIN_POLL_INTERVAL", 3600 * lines.SECOND)
     dispatch(concurrency=["a", "b"])
     [holder] = claim()
     waiting = dispatch(concurrency=["b", "a"])
