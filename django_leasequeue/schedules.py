@@ -6,7 +6,8 @@ digest has replaced comes from older code, which must not undo the change while 
 live; after a rollback, when no worker has declared the newer one for a while, it takes effect
 again. In the same way a schedule is disabled once no worker's code declares it. Only workers of
 the project that had it do so: other projects that share the database do not know it. What
-belongs to its running (pauses, the last tick, counts) stays.
+belongs to its running (pauses, the last tick, counts) stays, also when its task is renamed: see
+jobs/schedule_renames.py.
 
 Workers confirm once a minute what their code declares: few schedules in each one's row, many in one
 row of the Declaration table.
@@ -15,17 +16,20 @@ row of the Declaration table.
 import hashlib
 import json
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import datetime, timedelta
-from itertools import islice
-from operator import attrgetter
+from functools import cache
+from itertools import chain, islice
 from typing import Any, NamedTuple
 
-from django.db.models import Count, Max, QuerySet
+from django.db import IntegrityError
+from django.db.models import Count, F, Max, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import schedule_changes, scheduled
+from django_leasequeue.jobs import schedule_changes, schedule_renames, scheduled
 from django_leasequeue.jobs.schedule_changes import CODE
+from django_leasequeue.jobs.schedule_renames import COMPARED, compared_values
 from django_leasequeue.models import Schedule, Worker
 from django_leasequeue.models.schedule import (
     GONE_AFTER,
@@ -47,8 +51,19 @@ MOST_FORMER = 20
 RERUN_FOR = 10.0
 # Schedules that are compared and stored in one step. Code that declares more has a Declaration.
 STEP = 200
-# The columns by which a worker decides what to do with a row.
-_COMPARED = ("origin", "enabled", "digest", "seen_at")
+
+
+class _Definition(NamedTuple):
+    """A schedule as the code declares it. `task_name`: the name or alias to store for its task."""
+
+    task: TaskOptions
+    rule: Recurrence
+    task_name: str
+
+    @property
+    def is_named_after_task(self) -> bool:
+        """Whether the schedule's name changes with that of its task."""
+        return self.rule.name == self.task.name
 
 
 class Declared(NamedTuple):
@@ -90,7 +105,7 @@ class Declarer:
     def __init__(self, using: str) -> None:
         self._rows: QuerySet[Any] = QuerySet(Schedule, using=using)
         self._of_code = self._rows.filter(origin=CODE, enabled=True).order_by()
-        self._declared: dict[str, tuple[TaskOptions, Recurrence]] = {}
+        self._declared: dict[str, _Definition] = {}
         # By the schedule's name.
         self._digests: dict[str, str] = {}
         self._fingerprints = ""
@@ -100,6 +115,8 @@ class Declarer:
         self._steps: Iterator[None] | None = None
         self._done = Declared([], [], [], [], [], [])
         self._agrees = True
+        # The names of rows that it could not rename, and must not disable.
+        self._awaiting_rename: set[str] = set()
 
     def step(self, *, lasting: bool) -> Declared | None:
         """Take the next step; return what was changed if it was the last one, else None."""
@@ -128,7 +145,7 @@ class Declarer:
             summary = self._of_code.aggregate(count=Count("*"), last=Max("seen_at"))
             if summary == self._agreed and not renews_rows:
                 return
-        self._agrees = True
+        self._agrees, self._awaiting_rename = True, set()
         for number, names in _steps_of(list(self._declared)):
             if number:
                 yield
@@ -137,7 +154,9 @@ class Declarer:
         undeclared = [
             name
             for name, module in self._of_code.values_list("name", "module")
-            if name not in self._declared and _is_ours(module)
+            if name not in self._declared
+            and name not in self._awaiting_rename
+            and _is_ours(module)
         ]
         for number, names in _steps_of(undeclared if lasting else []):
             if number:
@@ -146,7 +165,7 @@ class Declarer:
         self._agreed = summary if self._agrees and not undeclared else None
 
     def _read_code(self) -> Iterator[None]:
-        declared = registry.declared()
+        declared = self._definitions()
         if declared == self._declared:
             return
         digests, fingerprints = {}, []
@@ -154,11 +173,28 @@ class Declarer:
             if number:
                 yield
             for name in names:
-                task, rule = declared[name]
-                digests[name] = digest_of(rule.columns(task.name))
+                _, rule, task_name = declared[name]
+                digests[name] = digest_of(rule.columns(task_name))
                 fingerprints.append(fingerprint(name, digests[name]))
         self._declared, self._digests, self._agreed = declared, digests, None
         self._fingerprints = " ".join(fingerprints)
+
+    def _definitions(self) -> dict[str, _Definition]:
+        """Return the code's schedules, by the names under which they are to be stored."""
+        declared = registry.declared()
+        known_by_workers = []
+        if any(task.aliases for task, _ in declared.values()):
+            live: QuerySet[Any] = Worker.objects.using(self._rows.db).live()
+            known_by_workers = [
+                set(tasks) for tasks in live.values_list("tasks", flat=True) if tasks
+            ]
+        definitions = {}
+        for name, (task, rule) in declared.items():
+            task_name = schedule_renames.shared_name(task, known_by_workers)
+            is_renamed = name == task.name and task_name not in declared
+            definition = _Definition(task, rule, task_name)
+            definitions[task_name if is_renamed else name] = definition
+        return definitions
 
     def _has_older_workers(self) -> bool:
         """Whether a live worker knows no Declaration, and judges by each schedule's `seen_at`."""
@@ -183,9 +219,8 @@ class Declarer:
 
     def _store(self, names: list[str], renews_rows: bool) -> None:
         """Add, change or confirm the declared schedules of these names."""
-        found = self._read(names)
-        stored = {row.name for row in found}
-        self._add([name for name in names if name not in stored])
+        found, missing = self._find(names)
+        self._add(missing)
         self._done.clashing.extend(row.name for row in found if row.origin != CODE)
         found = [row for row in found if row.origin == CODE]
         newer = confirmed(
@@ -212,7 +247,83 @@ class Declarer:
         written = self._write(changes)
         self._agrees &= not changes
         for row, report in reports.items():
-            (report if row.pk in written else self._done.busy).append(row.name)
+            if row.pk not in written:
+                self._done.busy.append(row.name)
+            elif row.name not in report:
+                report.append(row.name)
+
+    def _find(self, names: list[str]) -> tuple[list[Any], list[str]]:
+        """Return the rows of these schedules, and the names of those that have none.
+
+        First renames the rows that have another name of their task.
+        """
+        other_names = {name: self._other_names(name) for name in names}
+        # In one statement, since another worker may be renaming a row.
+        found = self._read([*names, *chain(*other_names.values())])
+        by_name = {row.name: row for row in found}
+        renamed_by_newer_code = cache(self._renamed_rows)
+        stored, missing = [], []
+        for name in names:
+            definition, own = self._declared[name], by_name.get(name)
+            others = [by_name[one] for one in other_names[name] if one in by_name]
+            if definition.is_named_after_task and not others and not own:
+                others = renamed_by_newer_code()
+            others = [
+                row
+                for row in others
+                if schedule_renames.is_for_task(row, definition.task)
+            ]
+            if to_rename := self._rows_to_rename(definition, own, others):
+                stored += self._rename(to_rename, name)
+            elif own or others:
+                stored.append(own or others[0])
+            else:
+                missing.append(name)
+        return stored, missing
+
+    def _other_names(self, name: str) -> list[str]:
+        """Return the names that a schedule has in other versions of the code, as far as known."""
+        definition = self._declared[name]
+        if not definition.is_named_after_task:
+            return []
+        task = definition.task
+        return [one for one in (task.name, *task.aliases) if one not in self._declared]
+
+    def _renamed_rows(self) -> list[Any]:
+        """Return the schedules that are named after their task, and unknown to this code."""
+        names = self._of_code.filter(name=F("task")).values_list("name", flat=True)
+        return self._read([name for name in names if name not in self._declared])
+
+    def _rows_to_rename(
+        self, definition: _Definition, own: Any, others: list[Any]
+    ) -> list[Any]:
+        """Return the rows to pass to rename(); none if the schedule's `own` row is right.
+
+        `others`: the rows under other names of its task.
+        """
+        others = [row for row in others if row.origin == CODE]
+        if own is None:
+            return others
+        if own.origin != CODE:
+            return []
+        duplicates = [row for row in others if row.enabled]
+        has_other_task_name = own.task != definition.task_name and (
+            schedule_renames.is_for_task(own, definition.task)
+        )
+        return [own, *duplicates] if duplicates or has_other_task_name else []
+
+    def _rename(self, found: list[Any], name: str) -> list[Any]:
+        """Rename these rows; return the resulting row, or nothing if it has to be retried."""
+        self._agrees = False
+        task_name = self._declared[name].task_name
+        # Another process may store a schedule of that name at the same time.
+        with suppress(IntegrityError):
+            if schedule_renames.rename(self._rows, found, name, task_name):
+                self._done.changed.append(name)
+                return self._read([name])
+        self._done.busy.append(name)
+        self._awaiting_rename.update(row.name for row in found)
+        return []
 
     def _add(self, names: list[str]) -> None:
         if not names:
@@ -240,19 +351,19 @@ class Declarer:
 
     def _read(self, names: list[str]) -> list[Any]:
         named = self._rows.filter(name__in=names)
-        return list(scheduled.read(named.only("name", "former", "module", *_COMPARED)))
+        return list(scheduled.read(named.only("former", "module", *COMPARED)))
 
     def _write(self, changes: dict[Any, dict[str, Any]]) -> set[int]:
         """Change the rows that are neither locked nor changed since the read; return their ids."""
         if not changes:
             return set()
-        read, state = {row.pk: row for row in changes}, attrgetter(*_COMPARED)
+        read = {row.pk: row for row in changes}
         values = {}
         with schedule_changes.write_transaction(self._rows):
             locked = db.lock_available(db.with_ids(self._rows, read).order_by("pk"))
             now = db.database_now(self._rows.db)
             for row in locked:
-                if state(row) == state(read[row.pk]):
+                if compared_values(row) == compared_values(read[row.pk]):
                     values[row.pk] = schedule_changes.apply(row, changes[row], now)
                     if row.enabled:
                         values[row.pk]["seen_at"] = now
@@ -260,8 +371,8 @@ class Declarer:
         return set(values)
 
     def _columns(self, name: str) -> dict[str, Any]:
-        task, rule = self._declared[name]
-        return rule.columns(task.name) | {
+        _, rule, task_name = self._declared[name]
+        return rule.columns(task_name) | {
             "name": name,
             "origin": CODE,
             "enabled": True,
@@ -270,7 +381,7 @@ class Declarer:
         }
 
     def _module(self, name: str) -> str:
-        return registry.module_of(self._declared[name][0])[:255]
+        return registry.module_of(self._declared[name].task)[:255]
 
 
 def _steps_of(names: list[str]) -> Iterator[tuple[int, list[str]]]:

@@ -83,15 +83,16 @@ def put(rows: QuerySet[Any], name: str, columns: dict[str, Any], guard: Guard) -
 
 
 def _put(rows: QuerySet[Any], columns: dict[str, Any], guard: Guard) -> Any:
-    named = rows.filter(name=columns["name"])
+    name = columns["name"]
+    named = rows.filter(name=name)
     with write_transaction(rows):
-        found = _lock_by_key(rows, named)
+        found = _lock_by_key(rows, name)
         while not found:
             # Of callers that create one name at once, the later ones change the first one's row.
             new = new_schedule(rows, columns, db.database_now(rows.db))
             rows.bulk_create([new], ignore_conflicts=True)
             # Under InnoDB's REPEATABLE READ, only a locking read sees another caller's new row.
-            found = _lock_by_key(rows, named) or list(named.select_for_update())
+            found = _lock_by_key(rows, name) or list(named.select_for_update())
         guard(found)
         [schedule] = found
         if schedule.origin == CODE:
@@ -102,10 +103,12 @@ def _put(rows: QuerySet[Any], columns: dict[str, Any], guard: Guard) -> Any:
         return schedule
 
 
-def _lock_by_key(rows: QuerySet[Any], named: QuerySet[Any]) -> list[Any]:
+def _lock_by_key(rows: QuerySet[Any], name: str) -> list[Any]:
     # Not through the index of names: on InnoDB, callers that lost the insert share a lock on its
     # entry, and would deadlock.
-    return db.lock_rows(db.with_ids(rows, named.values_list("pk", flat=True)))
+    ids = rows.filter(name=name).values_list("pk", flat=True)
+    # The row may have been renamed before it was locked.
+    return [row for row in db.lock_rows(db.with_ids(rows, ids)) if row.name == name]
 
 
 def change(rows: QuerySet[Any], ids: list[int], columns: dict[str, Any]) -> int:

@@ -37,6 +37,8 @@ SCHEDULE_RERUN_FOR = 10.0
 # on SQLite the whole database, and would be ended if it took too long.
 _LONG = 0.5
 _MISSED = "It was missed, and those are not run."
+# The prefix of entries in a schedule's `former` that are names of its task, not digests.
+FORMER_TASK = "task:"
 _OPTIONS = (
     "queue",
     "priority",
@@ -367,7 +369,7 @@ def prepared_job(
     if dedup is None:
         dedup = task.dedup_for(args, kwargs)
     if dedup is None and schedule.overlap == SKIP:
-        dedup = Dedup(f"schedule:{schedule.name}")
+        dedup = Dedup(_overlap_id(schedule))
     meta = {**(options.pop("meta", None) or {}), **meta}
     spec = JobSpec(schedule.task, args, kwargs, meta=meta, dedup=dedup, **options)
     wanted = prepare_job(spec)
@@ -378,6 +380,32 @@ def prepared_job(
             # A tick that was missed for longer is too late as well.
             wanted.expires = tick + wanted.expires
     return wanted
+
+
+def _overlap_id(schedule: Any) -> str:
+    """Return the dedup id that keeps a schedule's jobs from overlapping.
+
+    After a rename it is the former id, for as long as the last job holds that.
+    """
+    former = [f"schedule:{name}" for name in former_tasks(schedule)]
+    if former and schedule.last_job is not None:
+        job_model = schedule._meta.apps.get_model("leasequeue", "Job")
+        jobs = QuerySet[Any](job_model, using=schedule._state.db)
+        holder = db.with_ids(
+            jobs, [schedule.last_job], dedup_id__in=former, finished_at__isnull=True
+        )
+        if dedup_id := holder.values_list("dedup_id", flat=True).first():
+            return str(dedup_id)
+    return f"schedule:{schedule.name}"
+
+
+def former_tasks(schedule: Any) -> list[str]:
+    """Return the names that a schedule's task had before it was renamed."""
+    return [
+        entry.removeprefix(FORMER_TASK)
+        for entry in schedule.former
+        if entry.startswith(FORMER_TASK)
+    ]
 
 
 def _options(options: Any) -> dict[str, Any]:
@@ -450,12 +478,17 @@ def counted_from(schedule: Any) -> datetime:
 
 
 def note_problem(rows: QuerySet[Any], pk: int, problem: str) -> bool:
-    """Store what keeps a schedule from making jobs; return False if the row says so already."""
+    """Store what keeps a schedule from making jobs; return False if the row says so already.
+
+    Also returns False if the schedule is no longer due. The failed tick's lock is released by now,
+    so another worker may have made its job, or a user may have changed the schedule.
+    """
     columns = {
         "problem": fitting(rows, "problem", problem),
         "problem_at": db.DatabaseNow(),
     }
-    another = rows.filter(pk=pk).exclude(problem=columns["problem"])
+    still_due = db.with_ids(rows, [pk], next_tick__lte=db.DatabaseNow())
+    another = still_due.exclude(problem=columns["problem"])
     return bool(
         db.retry_transient(rows.db, SCHEDULE_RERUN_FOR, another.update, **columns)
     )

@@ -264,6 +264,7 @@ class Schedule(models.Model):
     origin = ExactCharField(_("origin"), max_length=8, default=ADMIN)
     # For a schedule of the code: a digest of what is declared; those of earlier declarations, the
     # newest last; and when a worker last confirmed that its code declares it: see confirmed().
+    # `former` also has the task's former names: see jobs/schedule_renames.py.
     digest = ExactCharField(_("digest"), max_length=64, default="", blank=True)
     former = JSONTextField(_("former digests"), default=list, blank=True)
     seen_at = UTCDateTimeField(_("seen at"), null=True)

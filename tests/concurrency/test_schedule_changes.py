@@ -101,3 +101,17 @@ def test_a_locked_job_does_not_hold_up_the_other_schedules_of_a_batch():
         result = batch(held, free)
     assert result.left == [held.pk]
     assert len(result.done[free.pk].jobs) == 1
+
+
+def test_a_put_leaves_a_row_alone_that_is_renamed_while_it_waits():
+    old = put()
+    with caller() as putter, caller() as renamer:
+        renamer.begin()
+        renamer.do(Schedule.objects.filter(pk=old.pk).update, name="renamed")
+        waiting = start_waiting(putter, put, args=[3, 4])
+        renamer.commit()
+        assert waiting.result(DEADLINE).pk != old.pk
+    assert dict(Schedule.objects.values_list("name", "args")) == {
+        "renamed": [1, 2],
+        "s": [3, 4],
+    }

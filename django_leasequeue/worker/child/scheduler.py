@@ -106,6 +106,8 @@ class Scheduler(BackgroundThread):
             if done is not None:
                 self._declare_at = now + (_LONG_BUSY if done.busy else DECLARE_EVERY)
                 self._log_declared(done)
+                if done.changed:
+                    self._set_aside.clear()  # the change may have fixed them
         self._set_aside = {
             pk: until for pk, until in self._set_aside.items() if until > now
         }
