@@ -126,14 +126,33 @@ class JobWasCancelled(NoResult):
 
 
 class JobGone(NoResult):
-    """The row of the awaited job was removed, and its result with it."""
+    """The row of the awaited job was removed, and its result with it.
 
-    def __init__(self, job_id: int) -> None:
-        self.job_id = job_id
+    For a removed job of a followed `group`, `job_id` is None.
+    """
+
+    def __init__(self, job_id: int | None, group: str | None = None) -> None:
+        self.job_id, self.group = job_id, group
+        what = f"Job {job_id} is not in the table: it was removed, or its dispatch was rolled back."
+        if group is not None:
+            what = f"A job of the group {group!r} is not in the table any more: it was removed."
         super().__init__(
-            f"Job {job_id} is not in the table: it was removed, or its dispatch was rolled "
-            "back. If RETENTION is 0, a job and its result are removed as soon as the job "
+            f"{what} If RETENTION is 0, a job and its result are removed as soon as the job "
             "finishes."
+        )
+
+
+class ResultNotStored(NoResult):
+    """A predecessor has succeeded, but its return value could not be stored.
+
+    `reason` says why. It is "" if a worker of an earlier release ran the predecessor.
+    """
+
+    def __init__(self, job_id: int, reason: str = "") -> None:
+        self.job_id, self.reason = job_id, reason
+        why = reason or "it was not JSON, or too large. The worker's log has the cause."
+        super().__init__(
+            f"Job {job_id} has succeeded, but its result was not stored: {why}"
         )
 
 

@@ -7,9 +7,13 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class Succeeded:
-    """The task returned. `result`: JSON text of its return value; None where it is not kept."""
+    """The task returned.
+
+    `result`: JSON text of its return value. None if that can't be stored; `problem` then says why.
+    """
 
     result: str | None = None
+    problem: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,7 +40,8 @@ _EXPIRES_IN = """
 # The columns of a ClaimedRow but for the last two, which the claim changes.
 _COLUMNS = f"""
     priority, run_at, concurrency_limit, limits, timeout, {_EXPIRES_IN},
-    unblocked_at, trace_context, id, queue, task, args, kwargs,
+    unblocked_at, trace_context, nonce, CASE WHEN nonce IS NULL THEN created_at END,
+    id, queue, task, args, kwargs,
     meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
 """
 
@@ -120,8 +121,10 @@ SELECT {_COLUMNS}, claims, last_attempted_at FROM leasequeue_job
 WHERE status = 'running' AND processing_token = %(token)s
 """
 
+# INTERVAL() finds a row's place among the sorted ids by binary search. A CASE or a JSON object
+# would be read whole for each row.
 _HELD = """
-    id IN %(ids)s AND processing_token IN %(tokens)s AND claims = %(claims)s
+    id IN %(ids)s AND processing_token = ELT(INTERVAL(id, {ids}), {tokens})
     AND status = 'running' AND NOT rerun
     AND processing_until > UTC_TIMESTAMP(6) + INTERVAL %(buffer)s SECOND
 """
@@ -129,8 +132,6 @@ LOCK_HELD = f"""
 SELECT id FROM leasequeue_job FORCE INDEX (PRIMARY) WHERE {_HELD}
 ORDER BY id FOR UPDATE SKIP LOCKED
 """
-# INTERVAL() finds a row's place among the sorted ids by binary search. A CASE or a JSON object
-# would be read whole for each row.
 SETTLE = f"""
 UPDATE leasequeue_job FORCE INDEX (PRIMARY) SET
     status = 'succeeded',

@@ -32,7 +32,8 @@ _EXPIRES_IN = """
 # or text, since Django has the driver make each datetime in Python.
 _COLUMNS = f"""
     priority, DATE_PART('epoch', run_at), concurrency_limit, limits, timeout, {_EXPIRES_IN},
-    DATE_PART('epoch', unblocked_at), trace_context, id, queue, task, args, kwargs,
+    DATE_PART('epoch', unblocked_at), trace_context, nonce,
+    CASE WHEN nonce IS NULL THEN DATE_PART('epoch', created_at) END, id, queue, task, args, kwargs,
     meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
 """
 
@@ -181,8 +182,9 @@ UPDATE leasequeue_job SET
     processing_until = NULL
 WHERE id = ANY(ARRAY(
     SELECT id FROM leasequeue_job
-    WHERE id = ANY(%(ids)s::bigint[]) AND processing_token = ANY(%(tokens)s::uuid[])
-        AND claims = %(claims)s AND status = 'running' AND NOT rerun
+    WHERE id = ANY(%(ids)s::bigint[])
+        AND processing_token = (%(tokens)s::uuid[])[WIDTH_BUCKET(id, %(ids)s::bigint[])]
+        AND status = 'running' AND NOT rerun
         AND processing_until > STATEMENT_TIMESTAMP() + %(buffer)s * INTERVAL '1 second'
     FOR UPDATE SKIP LOCKED))
 RETURNING id

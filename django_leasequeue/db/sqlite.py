@@ -15,7 +15,8 @@ _EXPIRES_IN = """
 # The columns of a ClaimedRow but for the last two, which the claim changes.
 _COLUMNS = f"""
     priority, run_at, concurrency_limit, limits, timeout, {_EXPIRES_IN},
-    unblocked_at, trace_context, id, queue, task, args, kwargs,
+    unblocked_at, trace_context, nonce, CASE WHEN nonce IS NULL THEN created_at END,
+    id, queue, task, args, kwargs,
     meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
 """
 # SQLite counts milliseconds; the zeros keep all stored texts of one length, so that they compare
@@ -155,7 +156,8 @@ SELECT {_COLUMNS}, claims, last_attempted_at FROM leasequeue_job
 WHERE status = 'running' AND processing_token = %(token)s
 """
 
-# In a transaction that keeps all others out, the token alone is the guard.
+# In a transaction that keeps all others out, the token alone is the guard. `runs`: by job id,
+# [token, microseconds from the claim to the run's start, microseconds that the run took].
 SETTLE_WITHOUT_IDS = f"""
 UPDATE leasequeue_job NOT INDEXED SET
     status = 'succeeded',
@@ -163,15 +165,14 @@ UPDATE leasequeue_job NOT INDEXED SET
     result = COALESCE(%(result)s, JSON_EXTRACT(%(results)s, '$."' || id || '"')),
     finished_at = {_NOW},
     run_started_at = STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f000',
-        JULIANDAY(last_attempted_at) + JSON_EXTRACT(times, '$[0]') / 1000 / 864e5),
-    run_seconds = JSON_EXTRACT(times, '$[1]') / 1e6,
+        JULIANDAY(last_attempted_at) + JSON_EXTRACT(run, '$[1]') / 1000 / 864e5),
+    run_seconds = JSON_EXTRACT(run, '$[2]') / 1e6,
     last_token = processing_token,
     processing_token = NULL,
     processing_until = NULL
-FROM (SELECT CAST(key AS INTEGER) AS job, value AS times FROM JSON_EACH(%(times)s))
-WHERE id = job
-    AND processing_token IN (SELECT value FROM JSON_EACH(%(tokens)s))
-    AND claims = %(claims)s AND status = 'running' AND NOT rerun
+FROM (SELECT CAST(key AS INTEGER) AS job, value AS run FROM JSON_EACH(%(runs)s))
+WHERE id = job AND processing_token = JSON_EXTRACT(run, '$[0]')
+    AND status = 'running' AND NOT rerun
     AND (%(token_only)s OR processing_until >
         STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f000', 'now', %(buffer)s || ' seconds'))
 """

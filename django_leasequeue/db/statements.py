@@ -89,6 +89,9 @@ class ClaimedRow(NamedTuple):
     # In the same form as `run_at`; None if the job was never blocked.
     unblocked_at: Any
     trace_context: str | None
+    nonce: int | None
+    # In the same form as `run_at`; None unless `nonce` is.
+    created_at: Any
     id: int
     queue: str
     task: str
@@ -407,46 +410,46 @@ class _RowsChanged(Exception):
     """Some of the rows no longer meet the condition of an update: nothing is written."""
 
 
+# A successful run: the token of its claim as 32 hex digits, its result, and its times as
+# ClaimedJob.microseconds() returns them. A plain tuple, since a NamedTuple is slow to make.
+Success = tuple[str, str | None, tuple[int, int] | None]
+
+
 def settle(
     rows: QuerySet[Any],
-    results: Mapping[int, str | None],
-    times: Mapping[int, tuple[int, int] | None],
-    tokens: Iterable[UUID],
-    claims: int,
+    successes: Mapping[int, Success],
     buffer: float,
     *,
     token_only: bool,
     in_block: bool,
 ) -> list[int]:
-    """Write the successes of these jobs by one update; return the ids of those written.
+    """Write these successes, given by job id, in one update; return the ids of those written.
 
-    All others are left as they are: jobs that are lost, locked or to be run again, and any whose
-    results are too much for one statement.
+    A row is written only if it has the token of its own success. All others are left as they are:
+    jobs that are lost, locked or to be run again, and any whose results are too much for one
+    statement.
 
-    `results`: by job, the number of whose claim is `claims`. It shows that the row's token is the
-    job's own, not another of the group. `buffer`: seconds that the leases must still last, unless
-    `token_only`, for which the transaction has to keep all others out. `in_block`: whether the
-    transaction at hand was begun for this call alone, so that an error may spoil it; any other is
-    spared by a savepoint. `times`: by job, see ClaimedJob.microseconds().
+    `buffer`: seconds that the leases must still last, unless `token_only`, for which the
+    transaction has to keep all others out. `in_block`: whether the transaction at hand was begun
+    for this call alone, so that an error may spoil it; any other is spared by a savepoint.
     """
     connection = transaction.get_connection(rows.db)
+    results = {pk: result for pk, (_, result, _) in successes.items()}
     texts = set(results.values())
     if len(texts) > 1 and sum(len(text or "") for text in texts) > MOST_TEXT:
         return []
-    held = {
-        "ids": _ids(sorted(results), connection),
-        "tokens": _listed([token.hex for token in tokens], connection),
-        "claims": claims,
-        "buffer": buffer,
-        "token_only": token_only,
-    }
+    held: dict[str, Any] = {"buffer": buffer, "token_only": token_only}
     if connection.vendor == "mysql":
-        return _settle_in_two(rows, results, times, held, in_block)
+        return _settle_in_two(rows, successes, held, in_block)
     if connection.vendor == "sqlite":
-        held["times"] = json.dumps(times)
+        held["runs"] = json.dumps(
+            {pk: (token, *(times or ())) for pk, (token, _, times) in successes.items()}
+        )
     else:
-        for name, numbers in _times_in_order(times, sorted(results)).items():
-            held[name] = f"{{{numbers}}}"
+        ids = sorted(successes)
+        lists = _guards_in_order(successes, ids, quote="")
+        lists |= _times_in_order(successes, ids)
+        held |= {name: f"{{{values}}}" for name, values in lists.items()}
     # Characters as they are: not every encoding of a database has one for each escape.
     written = (
         {"result": None, "results": json.dumps(results, ensure_ascii=False)}
@@ -467,29 +470,32 @@ def settle(
         in_block if connection.in_atomic_block else _sees_newest(connection)
     )
     with contextlib.nullcontext() if needs_no_block else write_transaction(rows):
-        return _ids_of(rows, "SETTLE", held | written)
+        return _ids_of(rows, _text("SETTLE", rows), held | written)
 
 
 def _settle_in_two(
     rows: QuerySet[Any],
-    results: Mapping[int, str | None],
-    times: Mapping[int, tuple[int, int] | None],
+    successes: Mapping[int, Success],
     held: dict[str, Any],
     in_block: bool,
 ) -> list[int]:
     connection = transaction.get_connection(rows.db)
-    needs_no_block = connection.in_atomic_block and in_block and len(results) == 1
+    needs_no_block = connection.in_atomic_block and in_block and len(successes) == 1
     with (
         contextlib.suppress(_RowsChanged),
         contextlib.nullcontext() if needs_no_block else write_transaction(rows),
     ):
-        ids = sorted(_ids_of(rows, "LOCK_HELD", held))
+        ids = sorted(successes)
+        sql = _text("LOCK_HELD", rows).format(
+            **_guards_in_order(successes, ids, quote="'")
+        )
+        ids = sorted(_ids_of(rows, sql, {**held, "ids": _ids(ids, connection)}))
         if ids:
-            texts = {f"result_{pk}": results[pk] for pk in ids}
+            texts = {f"result_{pk}": successes[pk][1] for pk in ids}
             sql = _text("SETTLE", rows).format(
-                ids=",".join(map(str, ids)),
                 results=",".join([f"%({name})s" for name in texts]),
-                **_times_in_order(times, ids),
+                **_guards_in_order(successes, ids, quote="'"),
+                **_times_in_order(successes, ids),
             )
             with connection.cursor() as cursor:
                 cursor.execute(sql, {**held, **texts, "ids": _ids(ids, connection)})
@@ -499,20 +505,26 @@ def _settle_in_two(
     return []
 
 
-def _times_in_order(
-    times: Mapping[int, tuple[int, int] | None], ids: list[int]
+def _guards_in_order(
+    successes: Mapping[int, Success], ids: list[int], quote: str
 ) -> dict[str, str]:
+    """Return these ids, and the token of each between quotes, as comma-separated lists."""
+    tokens = f"{quote},{quote}".join([successes[pk][0] for pk in ids])
+    return {"ids": ",".join(map(str, ids)), "tokens": f"{quote}{tokens}{quote}"}
+
+
+def _times_in_order(successes: Mapping[int, Success], ids: list[int]) -> dict[str, str]:
     """Return the delays and the lengths of these jobs' runs, each as numbers between commas."""
-    pairs = [times[pk] or ("NULL", "NULL") for pk in ids]
+    pairs = [successes[pk][2] or ("NULL", "NULL") for pk in ids]
     return {
         "delays": ",".join([str(delay) for delay, _ in pairs]),
         "lengths": ",".join([str(length) for _, length in pairs]),
     }
 
 
-def _ids_of(rows: QuerySet[Any], name: str, values: Mapping[str, Any]) -> list[int]:
+def _ids_of(rows: QuerySet[Any], sql: str, values: Mapping[str, Any]) -> list[int]:
     with transaction.get_connection(rows.db).cursor() as cursor:
-        cursor.execute(_text(name, rows), values)
+        cursor.execute(sql, values)
         return [pk for (pk,) in cursor.fetchall()]
 
 

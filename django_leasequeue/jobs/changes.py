@@ -99,13 +99,12 @@ def columns_of(
 
 def _by_outcome(job: ClaimedJob, outcome: Outcome) -> dict[str, Any]:
     match outcome:
-        case Succeeded(result):
-            attempts = F("attempts") + 1
-            return {
-                "attempts": attempts,
-                "result": result,
-                **_final(Status.SUCCEEDED),
-            }
+        case Succeeded(result, problem):
+            columns = {"attempts": F("attempts") + 1, "result": result}
+            if problem is not None:
+                facts = {"round": job.round, "reason": problem}
+                columns |= event(RESULT_NOT_STORED, job.database_time(), **facts)
+            return {**columns, **_final(Status.SUCCEEDED)}
         case Failed(error, counted):
             return {**_failure(job, error, counted), **_final(Status.FAILED)}
         case RetryLater(delay, error, False) if (
@@ -445,7 +444,7 @@ def describe_death(
 # Characters that are kept, some thirty entries. The oldest are cut off, if need be in the middle
 # of one.
 LONGEST = 4000
-# Characters, and bytes as JSON, of the reason for which a task has cancelled its job.
+# Characters, and bytes as JSON, of the reason in an event.
 LONGEST_REASON = (500, 1500)
 # Kinds of events. An event by a person has the origin besides.
 CANCELLED = "cancelled"
@@ -456,6 +455,8 @@ RETRIED = "retried"
 MADE_DUE = "made_due"
 # The jobs that it follows have ended, so it may start.
 UNBLOCKED = "unblocked"
+# The task succeeded in this `round`, but its return value was dropped for this `reason`.
+RESULT_NOT_STORED = "result_not_stored"
 # With what it was before, by column, as `was`.
 CHANGED = "changed"
 # Given back unfinished by its worker; the values after it say why.
@@ -545,6 +546,14 @@ def reason_of_task(events: Any) -> str | None:
     return reason if isinstance(reason, str) else None
 
 
+def why_result_not_stored(events: Any, round: int) -> str:
+    """Return why the result of this round was dropped; "" if the column `events` doesn't say."""
+    for entry in read(events):
+        if entry["kind"] == RESULT_NOT_STORED and entry.get("round") == round:
+            return str(entry.get("reason", ""))
+    return ""
+
+
 def ended_by_expiry(events: Any) -> bool:
     """Whether a cancelled job was cancelled because it expired. `events`: the column of its row."""
     return any(entry["kind"] == EXPIRED for entry in read(events)[-1:])
@@ -554,12 +563,14 @@ def failure_before(events: Any) -> dict[str, Any] | None:
     """Return whose failure has cancelled a follower; None if something else has ended it.
 
     "job" and "status" are of the job that did not succeed. "predecessor" is the one that this job
-    followed: the same, or a job further down the chain.
+    followed: the same, or a job further down the chain. If a job of a followed group was removed,
+    "group" names the group, and "job" is None.
     """
     last = (read(events) or [{}])[-1]
-    if last.get("kind") != CANCELLED or "predecessor" not in last:
+    if last.get("kind") != CANCELLED or not last.keys() & {"predecessor", "group"}:
         return None
-    return {name: last.get(name) for name in ("job", "status", "predecessor")}
+    failure = {name: last.get(name) for name in ("job", "status", "predecessor")}
+    return {**failure, "group": last["group"]} if "group" in last else failure
 
 
 def reason_of_cancel(events: Any) -> str | None:
@@ -567,6 +578,8 @@ def reason_of_cancel(events: Any) -> str | None:
     failure = failure_before(events)
     if failure is None:
         return EXPIRED if ended_by_expiry(events) else reason_of_task(events)
+    if "group" in failure:
+        return f"it follows the group {failure['group']!r}, of which a job was removed"
     verb = "has" if failure["status"] == Status.FAILED else "was"
     return f"it follows job {failure['job']}, which {verb} {failure['status']}"
 

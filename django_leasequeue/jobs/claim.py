@@ -358,6 +358,7 @@ def _jobs(
         job = ClaimedJob(*values)
         job.timeout = row.timeout
         job.due_at, job.trace_context = row.run_at, row.trace_context
+        job.nonce, job.created_at = row.nonce, row.created_at
         if row.unblocked_at is not None:
             job.due_at = max(row.run_at, row.unblocked_at)
         if row.expires_in is not None:
@@ -398,5 +399,7 @@ def _recover(rows: QuerySet[Any], lost: QuerySet[Any]) -> Counter[str]:
         changes = release_columns(row, how, solo=bool(row.suspect))
         same = db.with_ids(rows, [row.pk], processing_token=row.processing_token)
         if same.update(**changes):
-            log_changes(rows.db, recovered=[row.pk])
+            is_cancelled = changes["status"] is Status.CANCELLED
+            change = "cancelled" if is_cancelled else "recovered"
+            log_changes(rows.db, **{change: [row.pk]})
     return freed

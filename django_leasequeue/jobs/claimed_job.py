@@ -1,5 +1,7 @@
 """ClaimedJob: what a worker knows of a job that it has claimed. Light to make and to pass on."""
 
+import hashlib
+import json
 import os
 import time
 from bisect import bisect_left
@@ -14,6 +16,7 @@ from django.db.models import Q, QuerySet
 
 from django_leasequeue import clock, db
 from django_leasequeue.clock import BOUNDS, Histogram
+from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.fields import read_json
 from django_leasequeue.states import Status
 
@@ -72,6 +75,10 @@ class ClaimedJob:
     # The later of `run_at` and `unblocked_at`, and `trace_context`, as the driver returned them.
     due_at: float | str | datetime | None = None
     trace_context: str | None = None
+    # These tell the job from another with its id: see `identity`. `created_at` is in the same form
+    # as `due_at`, and a claim reads it only if `nonce` is None.
+    nonce: int | None = None
+    created_at: float | str | datetime | None = None
     # When its run began, and how long it took; None until then.
     began_at: float | None = None
     seconds: float | None = None
@@ -87,6 +94,25 @@ class ClaimedJob:
         return self.id, self.claims
 
     @property
+    def identity(self) -> str:
+        """A text that no other job has, even one that got the same id: see jobs/identity.py."""
+        if self.nonce is not None:
+            return f"{self.id}:{self.nonce}"
+        # An earlier release dispatched the job.
+        return f"{self.id}@{_timestamp(self.created_at) or 0:.6f}"
+
+    @property
+    def idempotency_key(self) -> str:
+        """See JobContext.idempotency_key.
+
+        Never change how it is computed: workers of two releases may run attempts of one round.
+        """
+        # A replace or change() can give a job new arguments without starting a new round.
+        work = [self.identity, self.round, read_json(self.args), read_json(self.kwargs)]
+        text = json.dumps(work, sort_keys=True)
+        return hashlib.sha256(text.encode()).hexdigest()[:32]
+
+    @property
     def is_held(self) -> bool:
         """Whether a write would still be accepted, as far as this process knows."""
         return clock.now() < self.renewed_at + self.lease - self.buffer
@@ -94,17 +120,10 @@ class ClaimedJob:
     @property
     def waited(self) -> float | None:
         """Seconds from when the job was due and unblocked to its start; None if unknown."""
-        due = self.due_at
+        due = _timestamp(self.due_at)
         # Raw SQL can store '-infinity' on PostgreSQL, and any text on SQLite.
         if due is None or due == -inf or self.began_at is None:
             return None
-        if isinstance(due, str):
-            try:
-                due = datetime.fromisoformat(due)
-            except ValueError:
-                return None
-        if isinstance(due, datetime):
-            due = due.timestamp() if due.tzinfo else (due - _EPOCH).total_seconds()
         waited = self.claimed_at.timestamp() - due + self.began_at - self.received_at
         return waited if waited > 0 else 0.0
 
@@ -127,6 +146,18 @@ class ClaimedJob:
         """
         elapsed = clock.now() - self.received_at
         return (self.claimed_at + timedelta(seconds=elapsed)).astimezone(UTC)
+
+
+def _timestamp(at: float | str | datetime | None) -> float | None:
+    """Return a time that a claim has read as a Unix timestamp; None if it is not a time."""
+    if isinstance(at, str):
+        try:
+            at = datetime.fromisoformat(at)
+        except ValueError:
+            return None
+    if isinstance(at, datetime):
+        return at.timestamp() if at.tzinfo else (at - _EPOCH).total_seconds()
+    return at
 
 
 @dataclass(slots=True)
@@ -190,6 +221,7 @@ def own_row(rows: QuerySet[Any], job: ClaimedJob) -> QuerySet[Any]:
 
 _ROW_NOW = (
     "pk",
+    "nonce",
     "status",
     "claims",
     "processing_token",
@@ -221,11 +253,20 @@ def why_lost(job: ClaimedJob, row: dict[str, Any] | None, unwritten: str) -> str
     """
     if row is None:
         return "its row was removed"
+    if row["nonce"] != job.nonce and row["processing_token"] != job.token:
+        return "its row is gone, and another job has its id"
     if row["claims"] != job.claims:
         return "another worker has claimed it since"
     if row["status"] != Status.RUNNING or row["processing_token"] != job.token:
         return f"it was given back and is {row['status']}"
     return None if row["lasts"] else f"its lease ended before {unwritten}"
+
+
+def check_claim(rows: QuerySet[Any], job: ClaimedJob) -> None:
+    """Raise JobRunAborted unless the row has the run's token, whether the lease lasts or not."""
+    row = read_leases(rows, [job.id], job.buffer).get(job.id)
+    if row is None or row["processing_token"] != job.token:
+        raise JobRunAborted(job.id, why_lost(job, row, "") or "")
 
 
 def new_token() -> UUID:

@@ -2,9 +2,11 @@
 
 from typing import Any, NamedTuple
 
-from django.db.models import QuerySet
+from django.db.models import Expression, ExpressionWrapper, F, QuerySet, TextField
 
-from django_leasequeue.exceptions import JobGone, Snooze
+from django_leasequeue.exceptions import JobGone, ResultNotStored, Snooze
+from django_leasequeue.fields import BrokenJSON, read_json
+from django_leasequeue.jobs.changes import why_result_not_stored
 from django_leasequeue.jobs.dependencies import REMOVED, UNFINISHED, table
 from django_leasequeue.jobs.wait import result_of
 from django_leasequeue.states import Status
@@ -26,26 +28,45 @@ class Predecessor(NamedTuple):
 
 
 def predecessors(rows: QuerySet[Any], pk: int) -> list[Predecessor]:
-    """Return the predecessors of a running job: see JobContext.predecessors()."""
+    """Return the predecessors of the job that has this id: see JobContext.predecessors()."""
     own = table(rows).filter(job_id=pk).order_by("pk")
-    columns = ("predecessor_id", "predecessor__status", "predecessor__result")
+    columns = ("predecessor_id", "predecessor__status", _text("predecessor__result"))
     found: dict[int, Predecessor] = {}
     for group, even_if_failed, *named in own.values_list(
         "group", "even_if_failed", *columns
     ):
-        for job, status, result in [named] if group is None else _members(rows, group):
+        for job, status, text in [named] if group is None else _members(rows, group):
             if status in UNFINISHED:
                 raise Snooze(_SNOOZE)
-            if status != Status.SUCCEEDED and not even_if_failed:
+            result = None
+            if status == Status.SUCCEEDED:
+                result = _result(rows, job, text)
+            elif not even_if_failed:
                 _raise_for(rows, job)
             found[job] = Predecessor(job, status or REMOVED, result)
     return list(found.values())
 
 
+def _text(column: str) -> Expression:
+    """Return a result column as text: "null" if the task returned None, NULL if it was dropped."""
+    return ExpressionWrapper(F(column), TextField())
+
+
 def _members(rows: QuerySet[Any], group: str) -> QuerySet[Any]:
     # A job that has never ended was added to the group after the follower's wait was over.
     members = rows.filter(group=group).exclude(status__in=UNFINISHED, round=1)
-    return members.order_by("pk").values_list("pk", "status", "result")
+    return members.order_by("pk").values_list("pk", "status", _text("result"))
+
+
+def _result(rows: QuerySet[Any], pk: int, text: str | None) -> Any:
+    """Return the result of a job that has succeeded, or raise ResultNotStored."""
+    if text is None:
+        row = rows.filter(pk=pk).values_list("events", "round").first()
+        raise ResultNotStored(pk, why_result_not_stored(*row) if row else "")
+    result = read_json(text)
+    if isinstance(result, BrokenJSON):
+        raise ResultNotStored(pk, "the text in its row is not JSON.")
+    return result
 
 
 def _raise_for(rows: QuerySet[Any], pk: int) -> None:

@@ -2,7 +2,8 @@
 
 A row is changed only while it has the token of the run's claim, and more than the safety buffer
 is left of its lease by the database's clock. A row that is not kept after the job's end is
-removed under the same guard.
+removed under the same guard. Id and token are matched as a pair: after a failover that lost
+commits, two runs in one process can have the same job id and even the same claim number.
 
 Plain successes, which most outcomes are, are written first, by one update; all others in one
 transaction that locks their rows.
@@ -13,6 +14,7 @@ from collections.abc import Iterator
 from enum import Enum
 from functools import partial
 from itertools import groupby
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from django.db import IntegrityError
@@ -104,16 +106,16 @@ def _settle_all(
     rows: QuerySet[Any], finished: _Finished, with_writes: bool, recognise: bool
 ) -> list[SettleResult]:
     token_only = with_writes and db.keeps_others_out(rows.db)
-    written: set[tuple[int, int]] = set()
+    written: set[ClaimedJob] = set()
     if recognise or len(finished) == 1:
         # If the second part of a group fails, the group is written again, and the successes
         # have to be recognised.
         written = _settle_plain(rows, finished, token_only, with_writes)
     if len(written) == len(finished):
         return [_WRITTEN] * len(finished)
-    rest = [pair for pair in finished if pair[0].fence not in written]
+    rest = [pair for pair in finished if pair[0] not in written]
     others = iter(_settle_others(rows, rest, token_only, with_writes, recognise))
-    return [_WRITTEN if job.fence in written else next(others) for job, _ in finished]
+    return [_WRITTEN if job in written else next(others) for job, _ in finished]
 
 
 # Plain successes: written by one update, with no read before it
@@ -121,41 +123,46 @@ def _settle_all(
 
 def _settle_plain(
     rows: QuerySet[Any], finished: _Finished, token_only: bool, in_block: bool
-) -> set[tuple[int, int]]:
-    """Write plain successes by one update for each kind; return the fences of those written.
+) -> set[ClaimedJob]:
+    """Write plain successes by one update for each safety buffer; return the jobs written.
 
     No row is read before. All others are left as they are: outcomes that are no success, jobs
-    that are lost, locked or to be run again, that have progress to store, or whose rows are
-    not kept.
+    that are lost, locked or to be run again, that have progress or an event to store, or whose
+    rows are not kept. Of several runs with one job id only the last is tried.
 
     `token_only`: whether the token is guard enough, without a look at the lease's end.
     `in_block`: see db.settle().
     """
-    alike: defaultdict[tuple[float, int], list[tuple[ClaimedJob, str | None]]]
-    alike = defaultdict(list)
+    by_buffer: defaultdict[float, dict[ClaimedJob, str | None]] = defaultdict(dict)
     for job, outcome in finished:
-        if type(outcome) is Succeeded and job.unstored_progress is None:
-            alike[job.buffer, job.claims].append((job, outcome.result))
-    written: set[tuple[int, int]] = set()
-    for (buffer, claims), group in alike.items():
-        gone = set(removed_at_once(rows, [job for job, _ in group], Status.SUCCEEDED))
-        results = {job.id: text for job, text in group if job not in gone}
-        if results:
+        if (
+            type(outcome) is Succeeded
+            and outcome.problem is None
+            and job.unstored_progress is None
+        ):
+            by_buffer[job.buffer][job] = outcome.result
+    written: set[ClaimedJob] = set()
+    for buffer, results in by_buffer.items():
+        gone = set(removed_at_once(rows, list(results), Status.SUCCEEDED))
+        jobs = {job.id: job for job in results if job not in gone}
+        successes = {}
+        # Neighbours mostly share one token object, and formatting a UUID is slow.
+        for token, of_token in groupby(jobs.values(), attrgetter("token")):
+            digits = token.hex
+            for job in of_token:
+                successes[job.id] = digits, results[job], job.microseconds()
+        if successes:
             ids = db.retry_transient(
                 rows.db,
                 RERUN_FOR,
                 db.settle,
                 rows,
-                results,
-                {job.id: job.microseconds() for job, _ in group if job.id in results},
-                # Neighbours mostly share one token object, and hashing a UUID is slow.
-                {token for token, _ in groupby(job.token for job, _ in group)},
-                claims,
+                successes,
                 buffer,
                 token_only=token_only,
                 in_block=in_block,
             )
-            written.update((pk, claims) for pk in ids)
+            written.update([jobs[pk] for pk in ids])
     return written
 
 
@@ -193,29 +200,32 @@ def _settle_locked(
     removing: bool,
     recognise: bool,
 ) -> list[SettleResult]:
-    verdicts: dict[tuple[int, int], SettleResult] = {}
+    verdicts: dict[ClaimedJob, SettleResult] = {}
     with db.write_transaction(rows):
         held = _lock(rows, [job for job, _ in finished], token_only)
         for columns, jobs in _grouped(finished, held):
-            removable = [job for job in jobs if removing and held[job.fence].may_go]
+            removable = [job for job in jobs if removing and held[job].may_go]
             going = removed_at_once(rows, removable, columns["status"])
             _remove(rows, going, columns, token_only)
-            gone = {job.fence for job in going}
-            stay = [job for job in jobs if job.fence not in gone]
+            gone = set(going)
+            stay = [job for job in jobs if job not in gone]
             _write(rows, columns, stay, token_only)
             is_cancelled = columns["status"] is Status.CANCELLED
             done = SettleResult(Verdict.WRITTEN, cancelled=is_cancelled)
-            verdicts.update((job.fence, done) for job in jobs)
-    missed = [(job, outcome) for job, outcome in finished if job.fence not in verdicts]
+            verdicts.update((job, done) for job in jobs)
+    missed = [(job, outcome) for job, outcome in finished if job not in verdicts]
     if missed:
         verdicts |= why_not_written(rows, missed, recognise)
-    return [verdicts[job.fence] for job, _ in finished]
+    return [verdicts[job] for job, _ in finished]
 
 
 def _lasting(
     rows: QuerySet[Any], jobs: list[ClaimedJob], token_only: bool = False
 ) -> QuerySet[Any]:
-    """Return the rows of these jobs, all of one safety buffer, whose leases are still theirs."""
+    """Return the rows of these jobs, all of one safety buffer, whose leases last.
+
+    A row may have the token of another of these jobs. So write only to those that _lock() returned.
+    """
     condition: dict[str, Any] = {
         "processing_token__in": list({job.token for job in jobs}),
         "status": Status.RUNNING,
@@ -227,12 +237,8 @@ def _lasting(
 
 def _lock(
     rows: QuerySet[Any], jobs: list[ClaimedJob], token_only: bool
-) -> dict[tuple[int, int], PendingRequests]:
-    """Lock the rows that are still these jobs' own; return by fence what was asked of them.
-
-    A row is a job's own if it has one of their tokens and the number of the job's claim, which
-    no two tokens share.
-    """
+) -> dict[ClaimedJob, PendingRequests]:
+    """Lock the rows that have the id and the token of one of these jobs; return their requests."""
     by_buffer = defaultdict(list)
     for job in jobs:
         by_buffer[job.buffer].append(job)
@@ -243,22 +249,25 @@ def _lock(
     for some in by_buffer.values():
         lasting = _lasting(rows, some, token_only).annotate(may_go=free).order_by("pk")
         requests = ("rerun", "cancel_requested_at", "superseded_by")
-        for row in db.lock_available(
-            lasting.values_list("pk", "claims", *requests, "may_go", named=True)
-        ):
-            held[row.pk, row.claims] = PendingRequests(*requests_of(row), row.may_go)
+        columns = ("pk", "processing_token", *requests, "may_go")
+        locked = db.lock_available(lasting.values_list(*columns, named=True))
+        by_id = {row.pk: row for row in locked}
+        for job in some:
+            row = by_id.get(job.id)
+            if row is not None and row.processing_token == job.token:
+                held[job] = PendingRequests(*requests_of(row), row.may_go)
     return held
 
 
 def _grouped(
-    finished: _Finished, held: dict[tuple[int, int], PendingRequests]
+    finished: _Finished, held: dict[ClaimedJob, PendingRequests]
 ) -> Iterator[tuple[dict[str, Any], list[ClaimedJob]]]:
     """Yield (columns, jobs): jobs for which the same is written share one update."""
     groups: defaultdict[Any, _Finished] = defaultdict(list)
     for job, outcome in finished:
-        if job.fence in held:
+        if job in held:
             has_progress = job.unstored_progress is not None
-            kind = (job.buffer, held[job.fence], has_progress, _kind(job, outcome))
+            kind = (job.buffer, held[job], has_progress, _kind(job, outcome))
             groups[kind].append((job, outcome))
     for (_, asked, has_progress, _), group in groups.items():
         job, outcome = group[0]
@@ -275,9 +284,11 @@ def _kind(job: ClaimedJob, outcome: Outcome) -> Any:
     """Return a key that is equal for outcomes that one update can write."""
     match outcome:
         case Failed() | RetryLater():
-            return job.fence  # the list of errors is the job's own
-        case Succeeded():
+            return job  # the list of errors is the job's own
+        case Succeeded(problem=None):
             return Succeeded
+        case Succeeded():
+            return job  # the event names the job's round
         case _:
             return outcome
 
@@ -341,7 +352,7 @@ def why_not_written(
     rows: QuerySet[Any],
     missed: list[tuple[ClaimedJob, Outcome]],
     recognise: bool = True,
-) -> dict[tuple[int, int], SettleResult]:
+) -> dict[ClaimedJob, SettleResult]:
     """Read the rows that were not written, without a lock, and tell busy ones from lost ones.
 
     `recognise`: see settle().
@@ -353,9 +364,7 @@ def why_not_written(
     for buffer, some in by_buffer.items():
         rows_now = read_leases(rows, [job.id for job, _ in some], buffer)
         for job, outcome in some:
-            verdicts[job.fence] = _verdict(
-                job, outcome, rows_now.get(job.id), recognise
-            )
+            verdicts[job] = _verdict(job, outcome, rows_now.get(job.id), recognise)
     return verdicts
 
 

@@ -1,6 +1,7 @@
 """Record what a running job reports: its progress, and the steps that it has done for good.
 
-Both are written only while the lease is the run's: a worker that lost it records nothing.
+Both are written only while the lease is the run's: a worker that lost it records nothing. Steps
+are read only while the job's row has the run's token, so they are never those of another job.
 """
 
 from collections.abc import Callable
@@ -8,14 +9,25 @@ from functools import partial
 from typing import Any
 
 from django.db import IntegrityError, transaction
-from django.db.models import Exists, F, OuterRef, QuerySet, TextField, Value
+from django.db.models import (
+    Exists,
+    F,
+    FilteredRelation,
+    OuterRef,
+    Q,
+    QuerySet,
+    TextField,
+    Value,
+)
 
 from django_leasequeue import db
 from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.jobs.changes import NOT_SOLO
 from django_leasequeue.jobs.claimed_job import (
     ClaimedJob,
+    check_claim,
     lease_of,
+    own_row,
     read_leases,
     why_lost,
 )
@@ -35,6 +47,26 @@ def progress(rows: QuerySet[Any], job: ClaimedJob, text: str) -> bool:
     write = db.waiting_at_most(lease_of(rows, job), RERUN_FOR)
     value = Value(text, output_field=TextField())
     return bool(db.retry_transient(rows.db, RERUN_FOR, write.update, progress=value))
+
+
+def step_names(rows: QuerySet[Any], job: ClaimedJob) -> set[str]:
+    """Return the names of the steps that the job's round has recorded. Raises JobRunAborted."""
+    # An outer join: a job without steps returns None, and only a lost claim returns nothing.
+    of_round = FilteredRelation("steps", condition=Q(steps__round=job.round))
+    own = own_row(rows, job).annotate(step=of_round).order_by()
+    names = set(own.values_list("step__name", flat=True))
+    if not names:
+        check_claim(rows, job)
+    return names - {None}
+
+
+def step_result(rows: QuerySet[Any], job: ClaimedJob, name: str) -> Any:
+    """Return the result of a step that the job's round has recorded. Raises JobRunAborted."""
+    recorded = own_row(rows, job).filter(steps__round=job.round, steps__name=name)
+    for result in recorded.order_by().values_list("steps__result", flat=True):
+        return result
+    check_claim(rows, job)
+    raise _steps(rows).model.DoesNotExist(f"Step {name!r} of job {job.id} was deleted.")
 
 
 def record_step(

@@ -4,12 +4,16 @@ What dump() accepts comes back from load() equal and of the same type: None, boo
 list, and dict with str keys. A subclass would come back as its base, so it is refused. The one
 exception is SafeString, which comes back as str: it is what rendering a template returns, and
 `str()` does not turn it into plain text.
+
+A result is converted where no data is lost, such as a tuple to a list: unlike a dispatch, the task
+has done its work by the time the value could be refused.
 """
 
 import datetime
 import json
 import math
 import sys
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import is_dataclass
 from decimal import Decimal
@@ -45,19 +49,21 @@ def dump(
     max_bytes: int,
     names: Sequence[str] = (),
     integers: range | None = None,
+    convert: bool = False,
 ) -> str:
     """Return the value as ASCII JSON text without spaces; keys keep their order.
 
     `what` names the value in messages: "kwargs" gives "kwargs.order[2].id". `names`: the names of
     its first positions, for the arguments of a call. `integers`: the range that is accepted, at
-    least all of 63 bits and the sign; by default any.
+    least all of 63 bits and the sign; by default any. `convert`: whether to accept the
+    classes that _converted() maps to a JSON type.
     Raise TypeError for a value of another type, ValueError for one that some database
     or worker would refuse: NaN, infinities, NUL, lone surrogates, numbers above
     `MAX_DIGITS` digits, nesting deeper than `MAX_DEPTH`, text longer than `max_bytes`.
     """
     text = flat_json(value)
     if text is None:
-        _check(value, what, max_bytes, names, integers)
+        _check(value, what, max_bytes, names, integers, convert)
         try:
             text = _encode(value)
         except ValueError as error:
@@ -91,9 +97,9 @@ def load_each(texts: Sequence[str]) -> list[Any]:
 def try_dump_result(value: Any, max_bytes: int) -> tuple[str | None, str | None]:
     """Return (JSON text, None) for a returned value, or (None, why it is not kept)."""
     try:
-        return dump(value, what="result", max_bytes=max_bytes), None
+        return dump(value, what="result", max_bytes=max_bytes, convert=True), None
     except (TypeError, ValueError) as error:
-        return None, f"The return value is not kept: {error}"
+        return None, str(error)
 
 
 def _refuse_constant(name: str) -> None:
@@ -123,7 +129,12 @@ _ToDo = tuple[Any, _Place | None, str | int | None]
 
 
 def _check(
-    root: Any, what: str, max_bytes: int, names: Sequence[str], integers: range | None
+    root: Any,
+    what: str,
+    max_bytes: int,
+    names: Sequence[str],
+    integers: range | None,
+    convert: bool,
 ) -> None:
     """Raise TypeError or ValueError, naming the place, for what dump() refuses."""
     # Without recursion, so that nesting of any depth gets a good message. `size` is never above
@@ -133,7 +144,7 @@ def _check(
     todo: list[_ToDo] = [(root, None, None)]
     while todo:
         value, parent, key = todo.pop()
-        kind = type(value)
+        kind = _converted(type(value)) if convert else type(value)
         try:
             if kind is list or kind is dict:
                 place = _Place(
@@ -141,7 +152,7 @@ def _check(
                 )
                 if place.depth > MAX_DEPTH:
                     raise ValueError(_too_deep(place))
-                size += 2 if kind is list else _check_keys(value)
+                size += 2 if kind is list else _check_keys(value, convert)
                 todo += _children(value, place)
             else:
                 size += _check_scalar(value, kind, integers)
@@ -150,6 +161,20 @@ def _check(
             raise type(error)(f"{where} {error}") from None
         if size > max_bytes:
             raise _too_large(what, max_bytes)
+
+
+def _converted(kind: type) -> type:
+    """Return the JSON type that values of this class are encoded as without loss, else the class.
+
+    Not every subclass: a QueryDict or a form's ErrorList would be encoded without some of its data.
+    """
+    if kind is tuple or (issubclass(kind, tuple) and hasattr(kind, "_fields")):
+        return list
+    if kind is OrderedDict or kind is defaultdict or kind is Counter:
+        return dict
+    if Enum in kind.__mro__ and issubclass(kind, (str, int)):
+        return str if issubclass(kind, str) else int
+    return kind
 
 
 def _check_scalar(value: Any, kind: type, integers: range | None) -> int:
@@ -174,11 +199,11 @@ def _check_scalar(value: Any, kind: type, integers: range | None) -> int:
     return 1
 
 
-def _check_keys(container: dict[str, Any]) -> int:
+def _check_keys(container: dict[str, Any], convert: bool) -> int:
     """Return the least length of the text of the braces, keys and colons."""
     size = 2
     for key in container:
-        kind = type(key)
+        kind = _converted(type(key)) if convert else type(key)
         if kind is not str and kind is not SafeString:
             raise TypeError(f"has a key {describe_type(kind)}: the keys must be text.")
         broken = breaks_databases(key)
@@ -193,7 +218,7 @@ def _check_keys(container: dict[str, Any]) -> int:
 
 def _children(container: list[Any] | dict[Any, Any], place: _Place) -> Iterator[_ToDo]:
     # Backwards, since the last of `todo` is checked first: so the first fault is reported.
-    if type(container) is dict:
+    if isinstance(container, dict):
         for key in reversed(container):
             yield container[key], place, key
     else:

@@ -25,7 +25,7 @@ from django_leasequeue.clock import Duration, now, seconds
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobFailed, UnknownTask
 from django_leasequeue.jobs import expiry, scheduled
-from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.claimed_job import ClaimedJob, own_row
 from django_leasequeue.jobs.queues import (
     QueueSelection,
     unknown_queue_message,
@@ -277,7 +277,7 @@ class _Context(JobContext):
             if stop:
                 raise faults.WorkerDies
         else:
-            rows = Job.objects.using(self.database).filter(pk=self.job_id)
+            rows = own_row(Job.objects.using(self.database), self._job)
             rows.update(processing_until=DatabaseNow(-1))
             self.lose("as the test asked")
 

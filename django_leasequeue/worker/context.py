@@ -11,9 +11,10 @@ from django.apps import apps
 from django.db import router
 from django.db.models import QuerySet
 
-from django_leasequeue.exceptions import JobCancelled, JobRunAborted
-from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.exceptions import JobCancelled, JobRunAborted, NoResult, Snooze
+from django_leasequeue.jobs.claimed_job import ClaimedJob, check_claim
 from django_leasequeue.jobs.predecessors import Predecessor, predecessors
+from django_leasequeue.outcomes import Outcome
 from django_leasequeue.tasks import errors, serialization
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.log import redactor
@@ -68,6 +69,11 @@ class JobContext(DjangoContext):
     told_why: str | None = None
     #: Whether the task has ended without success. For the worker, not for tasks.
     has_ended = False
+    #: Whether an atomic task's transaction has written the job's success, so that the run needs
+    #: its lease no more. For the worker, not for tasks.
+    is_settled = False
+    #: That success, once it is committed. For the worker, not for tasks.
+    committed: Outcome | None = None
     _cancel_requested = False
 
     def __init__(
@@ -132,9 +138,19 @@ class JobContext(DjangoContext):
         """(job id, number of its claim): rises with every claim of the job.
 
         Hand it to outside systems that keep the highest they saw and refuse lower ones:
-        it stops a run that does not know yet that its lease is lost.
+        it stops a run that does not know yet that its lease is lost. After a failover that lost
+        commits, the same fence can be handed out again, even for another job.
         """
         return self._job.fence
+
+    @property
+    def idempotency_key(self) -> str:
+        """A key for external services that recognise repeated requests: 32 hex digits.
+
+        It is the same for all attempts and recoveries of a round, as long as the arguments are. No
+        other job has it, even if the database hands out this job's id again.
+        """
+        return self._job.idempotency_key
 
     @property
     def meta(self) -> dict[str, Any]:
@@ -162,6 +178,8 @@ class JobContext(DjangoContext):
     @property
     def lost_why(self) -> str | None:
         """Why this run no longer counts; None as long as it does."""
+        if self.is_settled:
+            return None
         # Computed here, too: after a suspend, or while another thread holds the interpreter, the
         # task's thread may run before the one that hears from the supervisor.
         is_held = self.told_why is not None or self._job.is_held
@@ -212,10 +230,31 @@ class JobContext(DjangoContext):
         changed manually since this job became ready. This method then raises Snooze while the
         predecessor runs again, or NoResult if it no longer has a result, unless
         `even_if_failed` was given.
+
+        Raises ResultNotStored if a predecessor has succeeded but its return value was dropped, and
+        JobRunAborted if the job is no longer this run's.
         """
         model = apps.get_model("leasequeue", "Job")
         using = self.database or router.db_for_write(model)
-        return predecessors(QuerySet(model, using=using), self.job_id)
+        rows: QuerySet[Any] = QuerySet(model, using=using)
+        try:
+            found = predecessors(rows, self.job_id)
+        except (NoResult, Snooze):
+            self._check_claim(rows)
+            raise
+        # After the reads: a failover right before them can give the id to another job.
+        self._check_claim(rows)
+        return found
+
+    def _check_claim(self, rows: QuerySet[Any]) -> None:
+        """Raise JobRunAborted, and mark the lease as lost, unless the row is this run's."""
+        if self.is_settled:
+            return
+        try:
+            check_claim(rows, self._job)
+        except JobRunAborted as error:
+            self.lose(error.why)
+            raise error from None
 
     async def apredecessors(self) -> list[Predecessor]:
         """See predecessors()."""
@@ -278,7 +317,7 @@ class JobContext(DjangoContext):
 
     def lose(self, why: str) -> None:
         """Tell the run that its lease is lost. For the worker, not for tasks."""
-        if self.told_why is None:
+        if self.told_why is None and not self.is_settled:
             self.told_why = why
 
 

@@ -337,8 +337,13 @@ def log_start(job: ClaimedJob) -> None:
     log_about(logger.info, job, " starts", attempt=job.attempts + 1, waited=job.waited)
 
 
-def log_outcome(job: ClaimedJob, outcome: Outcome, seconds: float) -> None:
-    """Write the line for an outcome that is stored; `seconds`: how long the run took."""
+def log_outcome(
+    job: ClaimedJob, outcome: Outcome, seconds: float, ended_as: Outcome | None = None
+) -> None:
+    """Write the line for an outcome that is stored; `seconds`: how long the run took.
+
+    `ended_as`: the run's own outcome, which differs if the job was cancelled instead.
+    """
     level = _LEVELS.get(type(outcome), logging.INFO)
     if not logger.isEnabledFor(level):
         return
@@ -360,6 +365,8 @@ def log_outcome(job: ClaimedJob, outcome: Outcome, seconds: float) -> None:
             more = f", for {delay.total_seconds():.1f} s"
         case Cancelled(reason=str(reason)):
             more = " by its own task" + (f": {first_line(reason)}" if reason else "")
+        case Cancelled() if isinstance(ended_as, Failed | RetryLater):
+            more = f"; its run had failed: {_brief(ended_as.error)}"
         case _:
             pass
     log_about(

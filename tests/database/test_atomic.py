@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 import textwrap
+import uuid
 from datetime import timedelta
 
 import pytest
@@ -102,7 +103,7 @@ def test_no_other_session_sees_either_before_the_commit(second_connection):
 
 def test_a_lost_lease_undoes_what_the_task_wrote():
     job = claimed_row()
-    Job.objects.update(claims=2, worker="another worker")
+    Job.objects.update(claims=2, worker="another worker", processing_token=uuid.uuid4())
 
     ended = run(write, job=job)
     assert ended.settled.verdict is Verdict.LOST

@@ -1,8 +1,9 @@
 """The Python of docs/steps.md is run, on each database, and does what the text beside it says."""
 
 import contextlib
+import re
 import sys
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -10,6 +11,7 @@ from django.core.management import CommandError, call_command
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
+from django_leasequeue.testing import run_jobs
 from tests import documents
 from tests.processes import ROOT
 from tests.workers import with_worker_tasks
@@ -86,3 +88,18 @@ def test_coroutines_beside_each_other(module):
     assert (job.status, job.result) == ("succeeded", 30)
     assert module.calls.count("c") == 2
     assert job.steps.count() == 3
+
+
+def test_a_retry_sends_the_same_idempotency_key(module):
+    def refund(charge_id, idempotency_key):
+        module.calls.append(idempotency_key)
+        if len(module.calls) == 1:
+            raise TimeoutError
+
+    module.payments = SimpleNamespace(refund=refund)
+    module.refund.dispatch("ch_7")
+    with with_worker_tasks():
+        run_jobs(through=600)
+    first, second = module.calls
+    assert first == second
+    assert re.fullmatch("[0-9a-f]{32}:refund", first)

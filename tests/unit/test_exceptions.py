@@ -20,6 +20,8 @@ EXAMPLES = [
     exceptions.JobFailed(41, "builtins.ValueError", "as asked", "Traceback …"),
     exceptions.JobWasCancelled(41, "no longer wanted"),
     exceptions.JobGone(41),
+    exceptions.JobGone(None, group="import:7"),
+    exceptions.ResultNotStored(41, "result is of type set: use sorted(value)."),
     exceptions.WaitTimeout("job 41", 5),
     exceptions.WaitInTransaction("default"),
     exceptions.JobRunAborted(41, "its lease ended"),
@@ -54,7 +56,7 @@ def test_every_error_has_an_example():
 def test_every_fact_is_in_the_message(error):
     """Whatever is an attribute is also told, unless it is only for the queue, or too long."""
     for name, value in vars(error).items():
-        if name not in ("delay", "traceback"):
+        if name not in ("delay", "traceback") and value is not None:
             assert str(value) in str(error), name
 
 

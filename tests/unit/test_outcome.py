@@ -115,9 +115,11 @@ def test_case_087_a_value_that_cannot_be_stored_is_a_success_without_result(
         calls.append(1)
         return make()
 
-    assert run(task, max_attempts=3) == Succeeded(None)
+    outcome = run(task, max_attempts=3)
+    assert (type(outcome), outcome.result) == (Succeeded, None)
     assert len(calls) == 1
     (warning,) = warnings_of(caplog)
+    assert outcome.problem in warning
     assert "Job 41 (tests.made) succeeds without a result" in warning
 
 

@@ -29,6 +29,8 @@ OF_THE_WORKER = {
     "lose",
     "end",
     "has_ended",
+    "is_settled",
+    "committed",
     "told_why",
     "connection",
     "cancel",

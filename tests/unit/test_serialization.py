@@ -375,15 +375,21 @@ def test_broken_text_is_a_value_error(text):
         float("nan"),
         "a\0b",
         {"a\ud800": 1},
-        (1, 2),
+        (1, Decimal(2)),
+        {1: 2},
+        QueryDict("a=1&a=2"),
+        enum.Enum("Plain", "A").A,
         nested(100_000, lambda v: [v]),
+        nested(100_000, lambda v: (v,)),
+        nested(60, lambda v: (v, v)),
     ],
+    ids=lambda value: type(value).__name__,
 )
 def test_case_087_a_result_that_can_not_be_stored_is_left_out(value):
     """The job has succeeded all the same: no text, and one sentence that says why."""
     text, warning = try_dump_result(value, 1_000)
     assert text is None
-    assert warning.startswith("The return value is not kept: result")
+    assert warning.startswith("result")
     assert len(warning) < 400
 
 
@@ -391,3 +397,26 @@ def test_case_087_a_result_that_is_json_is_kept():
     """None is a result too."""
     assert try_dump_result({"sent": [1, None]}, 1_000) == ('{"sent":[1,null]}', None)
     assert try_dump_result(None, 4) == ("null", None)
+
+
+Colour = TextChoices("Colour", "RED")
+
+
+@pytest.mark.parametrize(
+    "value, stored",
+    [
+        ((3, "rows"), [3, "rows"]),
+        ({"pairs": [(1, (2, ()))]}, {"pairs": [[1, [2, []]]]}),
+        (collections.namedtuple("Point", "x y")(1, 2), [1, 2]),
+        (collections.OrderedDict(a=(1,)), {"a": [1]}),
+        (collections.defaultdict(list, a=[1]), {"a": [1]}),
+        (collections.Counter("aab"), {"a": 2, "b": 1}),
+        ({Colour.RED: Colour.RED}, {"RED": "RED"}),
+        (enum.IntEnum("Level", "LOW").LOW, 1),
+    ],
+)
+def test_a_result_is_converted_where_an_argument_is_refused(value, stored):
+    text, problem = try_dump_result(value, 1_000)
+    assert (load(text), problem) == (stored, None)
+    with pytest.raises(TypeError):
+        dump([value], what="args", max_bytes=1_000)

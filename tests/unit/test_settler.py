@@ -18,7 +18,9 @@ ERROR = {
 
 
 def test_a_success_loses_its_result():
-    assert without_details(Succeeded("[1]")) == Succeeded(None)
+    plain = without_details(Succeeded("[1]"))
+    assert plain.result is None
+    assert plain.problem.startswith("the database refused it")
 
 
 @pytest.mark.parametrize(

@@ -28,6 +28,7 @@ def test_each_claim_returns_what_a_claimed_job_has(texts):
             listed = re.sub(r"DATE_PART\('epoch', (\w+)\)", r"\1", match[1])
             listed = listed.replace(texts._EXPIRES_IN, "expires_in")
             listed = listed.replace("::text", "")
+            listed = re.sub(r"CASE WHEN nonce IS NULL THEN (\w+) END", r"\1", listed)
             found[name] = [column.strip() for column in listed.split(",")]
     in_one = {"CLAIMED"} if texts is mysql else {"CLAIM", "CLAIMED"}
     if texts is postgresql:

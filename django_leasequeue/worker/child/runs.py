@@ -70,6 +70,11 @@ class Run:
     span: Any = None
 
     @property
+    def needs_lease(self) -> bool:
+        """Whether a lost lease or a cancel request still concerns the task."""
+        return not (self.closed or self.context.is_settled)
+
+    @property
     def is_async(self) -> bool:
         """Whether it runs in the event loop."""
         return self.task is not None and self.task.is_async
@@ -86,6 +91,8 @@ class KilledRun:
     job_id: int
     round: int
     outcome: Outcome
+    # See ClaimedJob.identity. None from a supervisor of an earlier release.
+    identity: str | None = None
 
     def to_message(self) -> dict[str, Any]:
         """Return the message for the child that is to call the callbacks."""
@@ -99,6 +106,7 @@ class KilledRun:
             "round": self.round,
             "error": error,
             "wait": wait,
+            "identity": self.identity,
         }
 
     @classmethod
@@ -110,7 +118,7 @@ class KilledRun:
             outcome = RetryLater(timedelta(seconds=wait), error)
         elif error is not None:
             outcome = Failed(error)
-        return cls(message["id"], message["round"], outcome)
+        return cls(message["id"], message["round"], outcome, message.get("identity"))
 
 
 class ThreadPool(QueueThreads[Run]):
@@ -402,14 +410,14 @@ class HeldRuns:
         """Tell runs that have not ended that their lease is lost."""
         for run in self._of(token, ids):
             # If a run has ended, the settler finds out from the row.
-            if not run.closed:
+            if run.needs_lease:
                 run.context.lose(why)
                 _log_loss(run)
 
     def cancel(self, token: UUID, ids: Iterable[int]) -> None:
         """Tell runs that their jobs are to be cancelled."""
         for run in self._of(token, ids):
-            if not run.closed and not run.context.cancel_requested:
+            if run.needs_lease and not run.context.cancel_requested:
                 run.context.cancel()
                 log_about(
                     logger.info,
@@ -438,11 +446,13 @@ _token_of = attrgetter("job.token")
 
 
 def _log_loss(run: Run) -> None:
-    if run.loss_is_logged:
+    why = run.context.lost_why
+    # An atomic run may have written its success since the caller checked.
+    if run.loss_is_logged or why is None:
         return
     run.loss_is_logged = True
     text = (
         ": the lease of %s is lost: %s. The run is told, its outcome will be refused, and "
         "another worker runs the job."
     )
-    log_about(logger.warning, run.job, text, run.job.worker, run.context.lost_why)
+    log_about(logger.warning, run.job, text, run.job.worker, why)

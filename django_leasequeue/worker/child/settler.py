@@ -45,6 +45,7 @@ _SUSPICIOUS = 3
 _NOT_STORED = (
     "The details of this error could not be stored; the worker's log says why."
 )
+_RESULT_REFUSED = "the database refused it; the worker's log says why."
 
 
 @dataclass(slots=True, eq=False)
@@ -231,7 +232,7 @@ def without_details(outcome: Outcome) -> Outcome | None:
     """Return the outcome without result or error texts; None if it is as plain already."""
     match outcome:
         case Succeeded(result) if result is not None:
-            return Succeeded()
+            return Succeeded(None, _RESULT_REFUSED)
         case Failed(error) | RetryLater(error=error) if (
             error.get("message") != _NOT_STORED
         ):

@@ -85,17 +85,20 @@ def outcome_of_value(
 ) -> Outcome:
     """Return the outcome of a run whose task returned `value`: after its timeout, too late.
 
-    A value that is not JSON is dropped, with a warning.
+    A value that can't be stored is dropped, with a warning and an event on the job.
     """
     if context.limit.is_exceeded:
         return timed_out(job, task, None)
     if value is None:
         return _NOTHING
     text, problem = try_dump_result(value, conf.max_result_bytes)
-    if problem is not None:
-        line = " succeeds without a result. %s"
-        log_about(logger.warning, job, line, problem, problem=problem)
-    return Succeeded(text)
+    if problem is None:
+        return Succeeded(text)
+    # The message may quote keys of the value.
+    problem = clean_text(redactor(job)(problem), *changes.LONGEST_REASON)
+    line = " succeeds without a result. The return value is not kept: %s"
+    log_about(logger.warning, job, line, problem, problem=problem)
+    return Succeeded(None, problem)
 
 
 def outcome_of_error(

@@ -11,13 +11,13 @@ import os
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from functools import partial
 from typing import Any, NamedTuple
 
 from asgiref.sync import iscoroutinefunction
 from django.apps import apps
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connections
-from django.db.models import QuerySet
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
@@ -25,6 +25,7 @@ from django_leasequeue.exceptions import JobRunAborted, StepRefused
 from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.jobs.changes import LONGEST_STEP
 from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.steps import step_names, step_result
 from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.errors import breaks_databases
 from django_leasequeue.worker.log import log_about, logger
@@ -65,29 +66,23 @@ class StepQuestions:
 
     def names(self, job: ClaimedJob) -> Future[Any]:
         """Read the names of the steps that are recorded for the job's round."""
-        return self._ask(lambda: set(self._steps(job).values_list("name", flat=True)))
+        return self._ask(lambda: step_names(self._jobs(), job))
 
     def result(self, job: ClaimedJob, name: str) -> Future[Any]:
         """Read the result of a step that is recorded."""
-        step = self._steps(job).filter(name=name)
-        return self._ask(lambda: step.values_list("result", flat=True).get())
+        return self._ask(lambda: step_result(self._jobs(), job, name))
 
     def record(
         self, job: ClaimedJob, name: str, result: str, seconds: float, first: bool
     ) -> Future[Any]:
         """Record a step; see jobs.steps for the result."""
         return self._ask(
-            lambda: self._rows("Job").record_step(
-                job, name, result, seconds, first=first
-            )
+            lambda: self._jobs().record_step(job, name, result, seconds, first=first)
         )
 
-    def _steps(self, job: ClaimedJob) -> QuerySet[Any]:
-        return self._rows("Step").filter(job_id=job.id, round=job.round).order_by()
-
-    def _rows(self, model: str) -> Any:
+    def _jobs(self) -> Any:
         # By name: tasks import this module, with JobContext, before the models can be imported.
-        return apps.get_model("leasequeue", model).objects.using(self.database)
+        return apps.get_model("leasequeue", "Job").objects.using(self.database)
 
     def _ask(self, call: Callable[[], Any]) -> Future[Any]:
         raise NotImplementedError
@@ -136,7 +131,9 @@ class Steps:
                 return found.result
             started_at = clock.now()
             value = self._called(name, func, args, kwargs)
-            waited(self._end(name, value, clock.now() - started_at))
+            seconds = clock.now() - started_at
+            value, text = _as_recorded(name, value)
+            waited(self._end(name, text, seconds))
             return value
 
     async def arun(
@@ -166,8 +163,9 @@ class Steps:
                 value, cancel = await in_thread(self._called, name, func, args, kwargs)
                 if inspect.isawaitable(value):
                     value = await value
-            record = self._end(name, value, clock.now() - started_at)
-            await awaited(record, _RECORDING, cancel)
+            seconds = clock.now() - started_at
+            value, text = _as_recorded(name, value)
+            await awaited(self._end(name, text, seconds), _RECORDING, cancel)
             return value
 
     def finish(self, until: float | None) -> None:
@@ -280,9 +278,9 @@ class Steps:
             raise ValueError(f"The recorded result of step {name!r} is not JSON.")
         return _Found(result)
 
-    def _end(self, name: str, value: Any, seconds: float) -> Waiting:
-        """Record what the step returned."""
-        text, pause = _as_text(name, value), _FIRST_BUSY_PAUSE
+    def _end(self, name: str, text: str, seconds: float) -> Waiting:
+        """Record what the step returned, a JSON text."""
+        pause = _FIRST_BUSY_PAUSE
         self._job.has_steps = True
         first = not self._has_recorded
         while True:
@@ -343,13 +341,21 @@ def _check_name(name: Any) -> None:
         raise ValueError(f"The name of a step contains {broken}: {name!r}.")
 
 
-def _as_text(name: str, value: Any) -> str:
+def _as_recorded(name: str, value: Any) -> tuple[Any, str]:
+    """Return a step's result as later runs will get it, and its JSON text."""
+    dump = partial(
+        serialization.dump,
+        value,
+        what=f"step {name!r}",
+        max_bytes=conf.max_result_bytes,
+    )
     try:
         if inspect.iscoroutine(value):
             value.close()  # else Python warns that it was never awaited
-        return serialization.dump(
-            value, what=f"step {name!r}", max_bytes=conf.max_result_bytes
-        )
+        with contextlib.suppress(TypeError):
+            return value, dump()
+        text = dump(convert=True)
+        return serialization.load(text), text
     except (TypeError, ValueError) as error:
         error.add_note(
             "The step has run, but what it returned can't be recorded, so a retry would run it "

@@ -98,14 +98,14 @@ class TimedOutRun:
         [settled] = jobs.settle([(job, outcome)], recognise=False)
         if settled.verdict is not Verdict.WRITTEN:
             return settled.verdict, None
-        outcome = Cancelled() if settled.cancelled else outcome
-        log_outcome(job, outcome, self.seconds)
+        ended_as, outcome = outcome, Cancelled() if settled.cancelled else outcome
+        log_outcome(job, outcome, self.seconds, ended_as)
         counted = runs.RunStats()
         counted.add(NAMES[type(outcome)], None, self.seconds)
         # The outcome is stored, so its callbacks must follow whatever becomes of the count.
         with suppress(Error):
             runs.Report(database, {(job.queue, job.task): counted}).send()
-        return settled.verdict, KilledRun(job.id, job.round, outcome)
+        return settled.verdict, KilledRun(job.id, job.round, outcome, job.identity)
 
     def _outcome(self, job: ClaimedJob) -> Outcome:
         error = JobTimeout(self.run.timeout, killed_after=self.seconds)
@@ -118,7 +118,7 @@ class TimedOutRun:
 def read_killed(killed: KilledRun, database: str) -> Run | None:
     """Return a killed run as if it had ended here; None if its row is gone."""
     job = read_claimed(Job.objects.using(database).filter(pk=killed.job_id), uuid4())
-    if job is None:
+    if job is None or killed.identity not in (None, job.identity):
         return None
     match killed.outcome:
         case Failed(error) | RetryLater(error=error):

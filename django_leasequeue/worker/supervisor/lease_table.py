@@ -18,6 +18,7 @@ from django_leasequeue.jobs.claimed_job import LeaseTerms
 from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
+from django_leasequeue.states import Status
 from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun
 
@@ -217,15 +218,16 @@ class OrphanedJobs:
         ran: Set[tuple[UUID, int]] = frozenset(),
     ) -> None:
         self.child, self.death = child, death
-        # The jobs given back so far.
+        # The jobs given back so far, and those of them that this has cancelled.
         self.ids: set[int] = set()
+        self.cancelled: set[int] = set()
         # Runs whose outcome is stored, until take_killed() returns them.
         self._killed: list[KilledRun] = []
         self._was_killed, self._overdue = bool(overdue), list(overdue)
         # The jobs that a death counts for. Those whose outcome is stored are not held.
         held = {h.token: h.terms for h in holdings}
         self._started = {
-            job_id for token, job_id in ran if job_id in (held.get(token) or ())
+            (token, pk) for token, pk in ran if pk in (held.get(token) or ())
         }
         # When to go on, by `clock.now()`.
         self.due_at = 0.0
@@ -296,16 +298,20 @@ class OrphanedJobs:
     def _release(self, jobs: JobQuerySet, token: UUID) -> bool:
         """Give back the jobs of a token; return whether it still holds any."""
         mine = jobs.running().filter(processing_token=token).order_by()
+        before = set(self.ids)
         if self._started:
             was_solo = len(self._started) == 1
+            started = {pk for own, pk in self._started if own == token}
             self.ids |= jobs.release(
-                token, self._started, self.death, alone=was_solo, why=self._event_reason
+                token, started, self.death, alone=was_solo, why=self._event_reason
             )
             # Without those: if one of them is locked now, it must be counted later.
-            others = mine.exclude(pk__in=self._started).values_list("pk", flat=True)
+            others = mine.exclude(pk__in=started).values_list("pk", flat=True)
             self.ids |= jobs.release(token, list(others))
         else:
             self.ids |= jobs.release(token, why=self._event_reason)
+        ended = jobs.filter(pk__in=self.ids - before, status=Status.CANCELLED)
+        self.cancelled.update(ended.values_list("pk", flat=True))
         return mine.exists()
 
     def _settle(self, late: TimedOutRun, database: str) -> bool:

@@ -1,0 +1,114 @@
+"""jobs.predecessors: a follower gets each stored result, or an error that says why not."""
+
+from decimal import Decimal
+
+import pytest
+from django.db.models import TextField, Value
+
+from django_leasequeue import Group
+from django_leasequeue.exceptions import ResultNotStored
+from django_leasequeue.jobs import changes
+from django_leasequeue.jobs.predecessors import predecessors
+from django_leasequeue.models import Job
+from django_leasequeue.outcomes import Succeeded
+from django_leasequeue.testing import run_jobs, simulate_crash
+from tests.job_rows import claim, row, temporary_task
+from tests.tasks import add
+
+pytestmark = pytest.mark.django_db
+
+
+@pytest.fixture
+def collect():
+    with temporary_task(
+        lambda context: context.results(), name="tests.collect", takes_context=True
+    ) as task:
+        yield task
+
+
+def returning(value, **options):
+    return temporary_task(lambda secret="": value, name="tests.returning", **options)
+
+
+@pytest.mark.parametrize("value, got", [((3, ("a",)), [3, ["a"]]), (None, None)])
+def test_a_tuple_is_a_list_and_none_is_a_result(collect, value, got):
+    with returning(value) as task:
+        follower, _ = collect.using(after=task.dispatch()).dispatch()
+        run_jobs()
+    assert follower.wait(0) == [got]
+
+
+@pytest.mark.parametrize("by_group", [False, True])
+@pytest.mark.parametrize("even_if_failed", [False, True])
+@pytest.mark.parametrize(
+    "value, cause",
+    [({"sum": Decimal(1)}, "result.sum is of type Decimal"), ("x" * 2**21, "longer")],
+    ids=["not JSON", "too large"],
+)
+def test_a_dropped_result_raises(collect, value, cause, even_if_failed, by_group):
+    with returning(value) as task:
+        job, _ = task.using(group="g").dispatch()
+        after = Group("g") if by_group else job
+        reader, _ = collect.using(after=after, even_if_failed=even_if_failed).dispatch()
+        other, _ = add.using(after=after).dispatch(1, 2)
+        run_jobs(raises=False)
+    assert (job.wait(0), other.wait(0)) == (None, 3)
+    [error] = row(reader)["errors"]
+    assert error["exception_class"] == "django_leasequeue.exceptions.ResultNotStored"
+    assert error["message"].startswith(f"Job {job.pk} has succeeded")
+    assert cause in error["message"]
+
+
+def test_the_cause_is_stored_without_redacted_arguments():
+    with returning({"hunter2": Decimal(1)}, redact=["secret"]) as task:
+        job, _ = task.dispatch("hunter2")
+        run_jobs()
+    [event] = changes.read(row(job)["events"])
+    assert (event["kind"], event["round"]) == ("result_not_stored", 1)
+    assert "Decimal" in event["reason"]
+    assert "hunter2" not in event["reason"]
+
+
+def test_the_cause_is_that_of_the_current_round():
+    job, _ = add.dispatch(1, 2)
+    follower, _ = add.using(after=job, delay=600).dispatch(3, 4)
+
+    def read_after(outcome):
+        Job.objects.filter(pk=job.pk).retry()
+        Job.objects.settle([(claim()[0], outcome)])
+        try:
+            return predecessors(Job.objects.all(), follower.pk)[0].result
+        except ResultNotStored as error:
+            return error.job_id, error.reason
+
+    assert read_after(Succeeded(None, "too large.")) == (job.pk, "too large.")
+    assert read_after(Succeeded("null")) is None
+    # As a worker of an earlier release drops a result: without an event.
+    assert read_after(Succeeded(None)) == (job.pk, "")
+
+
+def test_a_result_that_another_program_broke_raises():
+    job, _ = add.dispatch(1, 2)
+    follower, _ = add.using(after=job).dispatch(3, 4)
+    run_jobs()
+    Job.objects.filter(pk=job.pk).update(result=Value("{", output_field=TextField()))
+    with pytest.raises(ResultNotStored, match="not JSON"):
+        predecessors(Job.objects.all(), follower.pk)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_step_returns_a_list_for_a_tuple_in_every_run(is_async):
+    seen = []
+
+    def work(context):
+        seen.append(context.step("pair", lambda: (1, (2,))))
+
+    async def awork(context):
+        seen.append(await context.astep("pair", lambda: (1, (2,))))
+
+    function = awork if is_async else work
+    with temporary_task(function, name="tests.work", takes_context=True) as task:
+        task.dispatch()
+        with simulate_crash():
+            run_jobs()
+    assert seen == [[1, [2]]] * 2

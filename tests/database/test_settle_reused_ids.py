@@ -1,0 +1,200 @@
+"""A run neither writes nor reads the row of another job with its id, as after a failover."""
+
+import threading
+from datetime import timedelta
+
+import pytest
+
+from django_leasequeue import chain
+from django_leasequeue.exceptions import JobRunAborted
+from django_leasequeue.jobs import steps
+from django_leasequeue.jobs.settle import Verdict
+from django_leasequeue.models import Job
+from django_leasequeue.outcomes import (
+    Cancelled,
+    Failed,
+    Released,
+    RetryLater,
+    Snoozed,
+    Succeeded,
+)
+from django_leasequeue.worker import context as context_module
+from django_leasequeue.worker.child.runs import KilledRun
+from django_leasequeue.worker.supervisor.killed_runs import read_killed
+from django_leasequeue.worker.supervisor.lease_table import Holding, OrphanedJobs, Term
+from tests.executor import Working
+from tests.factories import JobFactory
+from tests.helpers import DEADLINE, eventually
+from tests.job_rows import claim, row, temporary_task
+from tests.task_runs import context_of
+from tests.tasks import add
+
+pytestmark = pytest.mark.django_db
+
+ERROR = {"exception_class": "builtins.ValueError", "attempt": 1, "worker": "host:1"}
+each_outcome = pytest.mark.parametrize(
+    "outcome",
+    [
+        Succeeded('"lost"'),
+        Succeeded(None, "result is of type set."),
+        Failed(ERROR),
+        RetryLater(timedelta(minutes=1), ERROR),
+        Snoozed(timedelta(minutes=1)),
+        Cancelled(),
+        Released(),
+    ],
+    ids=lambda outcome: type(outcome).__name__,
+)
+
+
+def reuse_id(pk, **columns):
+    """Replace a job with another that has its id."""
+    Job.objects.filter(pk=pk).delete()
+    return JobFactory(**{"id": pk, "nonce": 2, **columns})
+
+
+def lost_and_new(neighbours=1):
+    """Return a lost run, the run of the job that has its id now, and others of that claim."""
+    JobFactory(nonce=1)
+    [lost] = claim()
+    reuse_id(lost.id)
+    Job.objects.dispatch_many(add.spec(1, 2) for _ in range(neighbours))
+    new, *others = claim()
+    assert new.fence == lost.fence
+    return lost, new, others
+
+
+def verdicts(pairs):
+    return [result.verdict for result in Job.objects.settle(pairs)]
+
+
+@each_outcome
+@pytest.mark.parametrize("retention", [3600, 0])
+def test_a_neighbours_token_does_not_admit_a_lost_outcome(outcome, retention, settings):
+    settings.LEASEQUEUE = {"RETENTION": retention}
+    lost, new, [other] = lost_and_new()
+    before = row(new)
+    refused, written = Job.objects.settle([(lost, outcome), (other, outcome)])
+    assert (refused.verdict, written.verdict) == (Verdict.LOST, Verdict.WRITTEN)
+    assert refused.why == "its row is gone, and another job has its id"
+    assert row(new) == before
+
+
+def test_nor_do_the_tokens_of_many_neighbours():
+    lost, new, others = lost_and_new(60)
+    before = row(new)
+    found = verdicts([(job, Succeeded(str(job.id))) for job in (lost, *others)])
+    assert found == [Verdict.LOST] + [Verdict.WRITTEN] * 60
+    assert row(new) == before
+
+
+@each_outcome
+@pytest.mark.parametrize(
+    "own", [Succeeded('"new"'), Failed(ERROR)], ids=["ok", "fails"]
+)
+@pytest.mark.parametrize("order", [1, -1])
+def test_both_runs_end_in_one_group(outcome, own, order):
+    lost, new, _ = lost_and_new(0)
+    pairs = [(lost, outcome), (new, own)][::order]
+    # The second time as after a lost answer.
+    for _ in range(2):
+        assert verdicts(pairs)[::order] == [Verdict.LOST, Verdict.WRITTEN]
+    ended = ("failed", None) if isinstance(own, Failed) else ("succeeded", "new")
+    after = row(new)
+    assert (after["status"], after["result"], after["attempts"]) == (*ended, 1)
+
+
+def test_a_lost_run_does_not_touch_the_steps_progress_or_lease_of_the_new_job():
+    lost, new, _ = lost_and_new()
+    jobs = Job.objects.all()
+    assert steps.step_names(jobs, new) == set()
+    jobs.record_step(new, "charge", '"ch_new"', 0.1, first=True)
+    before = row(new)
+    for call in (
+        lambda: steps.step_names(jobs, lost),
+        lambda: steps.step_result(jobs, lost, "charge"),
+        lambda: jobs.record_step(lost, "charge", '"ch_lost"', 0.1, first=True),
+    ):
+        with pytest.raises(JobRunAborted, match="another job has its id"):
+            call()
+    assert not jobs.progress(lost, "{}")
+    assert jobs.release(lost.token, [lost.id]) == set()
+    assert row(new) == before
+    assert not jobs.renew_own(lost)
+    assert steps.step_names(jobs, new) == {"charge"}
+    assert steps.step_result(jobs, new, "charge") == "ch_new"
+
+
+@pytest.mark.parametrize("state", ["succeeded", "failed", "scheduled", None])
+def test_a_run_does_not_read_the_predecessors_of_the_new_job(state, monkeypatch):
+    """The failover comes at the worst moment: right before the read."""
+    Job.objects.dispatch_many(chain(add.spec(1, 2), add.spec(3, 4)))
+    Job.objects.settle([(claim()[0], Succeeded("3"))])
+    Job.objects.start_after_groups()
+    [lost] = claim()
+    context, read = context_of(lost), context_module.predecessors
+    assert context.results() == [3]
+
+    def fail_over_and_read(rows, pk):
+        new = reuse_id(pk, leased=True)
+        if state is not None:
+            new.dependencies.create(predecessor=JobFactory(**{state: True}))
+        return read(rows, pk)
+
+    monkeypatch.setattr(context_module, "predecessors", fail_over_and_read)
+    with pytest.raises(JobRunAborted, match="another job has its id"):
+        context.results()
+    assert context.lease_lost
+
+
+@pytest.mark.parametrize("nonce", [1, None])
+def test_callbacks_of_a_killed_run_do_not_get_the_new_job(nonce):
+    JobFactory(nonce=nonce)
+    [job] = claim()
+    killed = KilledRun(job.id, 1, Failed(ERROR), job.identity)
+    killed = KilledRun.from_message(killed.to_message())
+    assert read_killed(killed, "default").job.id == job.id
+    later = row(job)["created_at"] + timedelta(milliseconds=1)
+    reuse_id(job.id, nonce=nonce and 2, created_at=later)
+    assert read_killed(killed, "default") is None
+
+
+def test_a_death_does_not_count_for_a_new_job_that_had_not_started():
+    lost, new, _ = lost_and_new(0)
+    holdings = [
+        Holding(job.token, "child", 0, {job.id: Term(300, 30, job.renewed_at)})
+        for job in (lost, new)
+    ]
+    ran = {(lost.token, lost.id)}
+    OrphanedJobs("child", holdings, "killed", ran=ran).give_back("default")
+    after = row(new)
+    assert (after["status"], after["recoveries"], after["errors"]) == ("pending", 0, [])
+
+
+@pytest.mark.django_db(transaction=True)
+def test_one_process_keeps_both_runs_apart():
+    seen, go, working = {}, threading.Event(), Working(threads=2)
+
+    def work(context, who):
+        seen[who] = context
+        go.wait(DEADLINE)
+        return who
+
+    with temporary_task(work, name="tests.work", takes_context=True) as task:
+        task.dispatch("lost")
+        [lost] = working.start_all()
+        reuse_id(lost.id, task=task.name, args=["new"])
+        [new] = working.start_all()
+        eventually(lambda: len(seen) == 2)
+        Job.objects.filter(pk=new.id).cancel()
+        for token, ids in Job.objects.cancel_requested([lost.token, new.token]).items():
+            working.running.cancel(token, ids)
+        working.running.lose(lost.token, [lost.id], "as the test asked")
+        flags = {
+            who: (one.lease_lost, one.cancel_requested) for who, one in seen.items()
+        }
+        go.set()
+        eventually(lambda: not working.running)
+        working.executor.close(60, 0)
+    assert flags == {"lost": (True, False), "new": (False, True)}
+    assert row(new)["result"] == "new"
