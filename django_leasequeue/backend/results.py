@@ -1,6 +1,7 @@
 """Make a django.tasks.TaskResult of a job: of its row, or of a run without reading the row."""
 
 from collections.abc import Callable
+from dataclasses import fields
 from datetime import datetime
 from functools import partial
 from typing import Any
@@ -8,6 +9,7 @@ from typing import Any
 from django.conf import settings
 from django.tasks import Task, TaskResult, TaskResultStatus
 from django.tasks.base import TaskError
+from django.tasks.exceptions import TaskResultDoesNotExist
 from django.utils import timezone
 
 from django_leasequeue import db
@@ -15,6 +17,7 @@ from django_leasequeue.backend.task import made_of, remade
 from django_leasequeue.exceptions import JobCancelled, JobWasCancelled
 from django_leasequeue.jobs import changes
 from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.identity import identity_of
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry, serialization
@@ -33,12 +36,20 @@ _OF_ROWS = frozenset(
 )
 # What a claim and its outcome know, in a form that costs something to read.
 _OF_RUNS = frozenset({"args", "kwargs", "errors", "_return_value"})
+# What TaskResult.refresh() reloads.
+_REFRESHED = _OF_ROWS | {"status", "errors", "_return_value"}
 
 Read = Callable[[], dict[str, Any]]
 
 
 class JobResult(TaskResult):  # type: ignore[type-arg]
-    """A TaskResult that reads some of its fields when one of them is first asked for."""
+    """A TaskResult that reads some of its fields when one of them is first asked for.
+
+    `job_identity`: the field values that tell its job from another with the same id. A result
+    that was made by hand or pickled by an earlier release lacks this attribute.
+    """
+
+    job_identity: dict[str, Any]
 
     # Its fields are slots: asked for one that is empty, Python comes here.
     def __getattr__(self, name: str) -> Any:
@@ -47,6 +58,29 @@ class JobResult(TaskResult):  # type: ignore[type-arg]
                 _fill(self, {key: one for key, one in read().items() if key in names})
                 return object.__getattribute__(self, name)
         raise AttributeError(f"{type(self).__name__!r} has no attribute {name!r}")
+
+    def __getstate__(self) -> list[Any]:
+        values = [getattr(self, field.name) for field in fields(self)]
+        return [*values, getattr(self, "job_identity", {})]
+
+    def __setstate__(self, state: list[Any]) -> None:
+        names = [field.name for field in fields(self)]
+        # A pickle of an earlier release has only the fields.
+        _fill(self, dict(zip([*names, "job_identity"], state, strict=False)))
+
+    def refresh(self) -> None:
+        """Reload the result. Raises TaskResultDoesNotExist if another job has its id by now."""
+        self._update(self.task.get_backend().get_result(self.id))
+
+    async def arefresh(self) -> None:
+        """See refresh()."""
+        self._update(await self.task.get_backend().aget_result(self.id))
+
+    def _update(self, current: Any) -> None:
+        own = getattr(self, "job_identity", {})
+        if not own.items() <= getattr(current, "job_identity", own).items():
+            raise TaskResultDoesNotExist(self.id)
+        _fill(self, {name: getattr(current, name) for name in _REFRESHED})
 
 
 def of_row(job: Any, alias: str) -> JobResult:
@@ -57,6 +91,7 @@ def of_row(job: Any, alias: str) -> JobResult:
         {
             "task": _task_of(job, alias),
             "id": str(job.pk),
+            "job_identity": identity_of(job),
             "backend": alias,
             "status": STATUSES[Status(job.status)],
             "args": _as(list, job.args),
@@ -85,6 +120,7 @@ def of_new(job: Any, task: "Task[..., Any]", alias: str) -> JobResult:
         errors=[],
         worker_ids=[],
     )
+    _fill(result, {"job_identity": identity_of(job)})
     # The database knows when. It is asked only if the caller reads it, which spares a statement.
     object.__delattr__(result, "enqueued_at")
     result.__dict__["_unread"] = [
@@ -111,6 +147,7 @@ def of_run(
         made,
         {"task": task, "id": str(job.id), "status": status, "backend": task.backend},
     )
+    _fill(made, {"job_identity": {"pk": job.id, "nonce": job.nonce}})
     made.__dict__["_unread"] = [
         (_OF_ROWS, partial(_row_or_claim, job, outcome, using)),
         (_OF_RUNS, partial(_what_the_run_knows, job, outcome)),
@@ -189,7 +226,7 @@ def _row_or_claim(
 ) -> dict[str, Any]:
     from django_leasequeue.models import Job
 
-    row = Job.objects.using(using).filter(pk=job.id).first()
+    row = Job.objects.using(using).filter(pk=job.id, nonce=job.nonce).first()
     if row is not None:
         return _times(row)
     # Removed as it ended.

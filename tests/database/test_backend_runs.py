@@ -1,6 +1,7 @@
 """Jobs of Django's tasks, run by this package's worker, beside jobs of its own tasks."""
 
 import contextlib
+import copy
 import sys
 import threading
 import traceback
@@ -10,9 +11,11 @@ import pytest
 
 pytest.importorskip("django.tasks", reason="came with Django 6.0")
 
+from asgiref.sync import async_to_sync
 from django.core.management import CommandError, call_command
 from django.db import transaction
 from django.tasks import default_task_backend, task
+from django.tasks.exceptions import TaskResultDoesNotExist
 from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 
@@ -451,3 +454,19 @@ def test_in_a_transaction():
         tasks.answer.enqueue()
         raise OSError
     assert Job.objects.count() == 1
+
+
+@pytest.mark.parametrize("source", ["enqueue", "get_result", "pickle"])
+def test_a_refresh_does_not_show_another_job_with_the_id(source):
+    result = tasks.give_back.enqueue("mine")
+    if source == "get_result":
+        result = tasks.give_back.get_result(result.id)
+    elif source == "pickle":
+        result = copy.copy(result)  # by __getstate__(), as pickle does
+    run_job(int(result.id))
+    result.refresh()
+    Job.objects.update(nonce=1, result="a stranger's")
+    for refresh in result.refresh, async_to_sync(result.arefresh):
+        with pytest.raises(TaskResultDoesNotExist):
+            refresh()
+    assert result.return_value == "mine"
