@@ -17,7 +17,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs import changes
 from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.settle import SettleResult
+from django_leasequeue.jobs.settle import SettleResult, Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Outcome, Released
 from django_leasequeue.tasks import registry
@@ -108,6 +108,8 @@ class Executor:
         # wants to be woken for them.
         self.stored: deque[list[int]] = deque()
         self.wakes_on_store = False
+        # Atomic runs that had committed, and were in their on_commit() callbacks at abandon().
+        self._in_on_commit = 0
 
     @property
     def free(self) -> int:
@@ -185,11 +187,15 @@ class Executor:
         for run in left:
             # Its thread goes on for as long as the process does.
             run.context.lose("the worker stopped")
-            if give_back:
+            if (success := run.context.committed) is not None:
+                self._in_on_commit += 1
+                written = SettleResult(Verdict.WRITTEN)
+                self._settled([(run, callbacks.run_ended(run, success, written))])
+            elif give_back:
                 self._settler.put(run, Released(why=changes.WORKER_STOPS))
             elif run.span is not None:
                 run.span.end(Released())
-        return len(left)
+        return len(left) - self._in_on_commit
 
     def close(self, seconds: float, left: int) -> int:
         """Store the outcomes that are left, for `seconds` at the most, and end all threads.
@@ -199,11 +205,11 @@ class Executor:
         """
         self._settler.close(seconds)
         self.call_for_killed()
-        calling = self._callbacks.close(_CALLING)
+        calling = self._callbacks.close(_CALLING) + self._in_on_commit
         self._progress.close(_CLOSING)
         self._steps.close(_CLOSING)
         self._coroutines.close(_CANCELLING if left else _CLOSING)
-        self._threads.close(0 if left else _CLOSING)
+        self._threads.close(0 if left or self._in_on_commit else _CLOSING)
         self._deadlines.close()
         # Those that have arrived since then, if any.
         warn_not_called(self._running.take_killed())

@@ -19,7 +19,7 @@ from django_leasequeue import db
 from django_leasequeue.db.transactions import read_committed
 from django_leasequeue.jobs import changes
 from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.settle import SettleResult, Verdict
+from django_leasequeue.jobs.settle import SettleResult, Verdict, why_not_written
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Outcome, Released, RetryLater, Succeeded
 from django_leasequeue.tasks import job_spec
@@ -110,7 +110,6 @@ class _Attempt:
         self.using, self.settle = using, settle
         self.outcome: Outcome = Released()  # until the task has been called
         self.settled: SettleResult | None = None
-        self.committed = False
 
     def run(self) -> Ended:
         """Call the task, settle its success and commit, or roll back."""
@@ -129,17 +128,19 @@ class _Attempt:
         return Ended(self.outcome, self.settled)
 
     def _work(self) -> None:
-        # The first callback, so that a failed commit can be told from a failed callback.
+        # Before the task's callbacks, so that a failed commit can be told from a failed callback.
         transaction.on_commit(self._note_commit, using=self.using)
         self.outcome = perform_within(self.within, self.job, self.context, self.call)
         if isinstance(self.outcome, Succeeded):
             self.settled = self._settle()
             if self.settled.verdict is Verdict.WRITTEN:
+                # Before the commit: from then on a renewal misses the job and reports a loss.
+                self.context.is_settled = True
                 return
         raise _RollBack
 
     def _note_commit(self) -> None:
-        self.committed = True
+        self.context.committed = self.outcome
 
     def _settle(self) -> SettleResult:
         """Settle the success, waiting while another transaction has the row locked."""
@@ -154,9 +155,11 @@ class _Attempt:
 
     def _failed(self, error: BaseException) -> None:
         """Decide what holds after the begin, the settle, the commit or a callback raised."""
-        if self.settled and not self.committed and self._is_committed(error):
-            self.settled = SettleResult(Verdict.WRITTEN)
-        elif self.committed:
+        if self.context.committed is None and self._is_committed():
+            self._note_commit()
+            if db.is_connection_lost(error, transaction.get_connection(self.using)):
+                return  # only the commit's answer was lost
+        if self.context.committed is not None:
             log_about(
                 logger.error,
                 self.job,
@@ -166,24 +169,24 @@ class _Attempt:
                 error=loggable(self.job, error),
             )
         else:
-            self.settled = None
+            self.settled, self.context.is_settled = None, False
             self.outcome = self._undone(error)
 
-    def _is_committed(self, error: BaseException) -> bool:
-        """Whether the commit was done and only its answer was lost."""
-        connection = transaction.get_connection(self.using)
-        if not db.is_connection_lost(error, connection):
+    def _is_committed(self) -> bool:
+        """Whether the row shows that the success was committed, though _note_commit() did not run.
+
+        The commit's answer may be lost, or a callback of this package may have raised first.
+        """
+        if not self.context.is_settled:
             return False
-        job = self.job
-        settled = Job.objects.using(self.using).filter(
-            pk=job.id, claims=job.claims, last_token=job.token
-        )
+        jobs = Job.objects.using(self.using)
         try:
-            return settled.exists()
+            found = why_not_written(jobs, [(self.job, self.outcome)])
         except Error:
             # The database is away. The failure that is settled once it is back is taken
             # for written if the row has an outcome by then.
             return False
+        return found[self.job].verdict is Verdict.WRITTEN
 
     def _undone(self, error: BaseException) -> Outcome:
         """Return the outcome of a run whose writes were rolled back by this error."""

@@ -91,10 +91,11 @@ def run_ended(run: Run, outcome: Outcome, result: SettleResult) -> str:
         if run.span is not None:
             run.span.lose(result.why)
         return LOST
+    ended_as = outcome
     if result.cancelled and not isinstance(outcome, Cancelled):
         outcome = Cancelled()
     run.stored = outcome
-    log_outcome(job, run.stored, job.seconds or 0.0)
+    log_outcome(job, outcome, job.seconds or 0.0, ended_as)
     if run.span is not None:
         run.span.end(outcome)
     return word_for(run.stored)

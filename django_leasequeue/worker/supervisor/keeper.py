@@ -268,14 +268,19 @@ class LeaseKeeper:
                 self._events.settled(release.child, killed)
 
     def _report(self, release: OrphanedJobs) -> None:
-        if release.ids:
-            logger.warning(
-                "Given back, to be run again: %s %s (%s).",
-                "job" if len(release.ids) == 1 else "jobs",
-                ", ".join(map(str, sorted(release.ids))),
-                release.why,
-                extra={"job_ids": sorted(release.ids), "death": release.death},
-            )
+        for what, ids in (
+            ("Given back, to be run again", release.ids - release.cancelled),
+            ("Cancelled instead of being run again", release.cancelled),
+        ):
+            if ids:
+                logger.warning(
+                    "%s: %s %s (%s).",
+                    what,
+                    "job" if len(ids) == 1 else "jobs",
+                    ", ".join(map(str, sorted(ids))),
+                    release.why,
+                    extra={"job_ids": sorted(ids), "death": release.death},
+                )
         if not release.is_settled:
             logger.error(
                 "The jobs of a process that is gone could not be given back; another "

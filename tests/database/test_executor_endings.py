@@ -1,0 +1,249 @@
+"""What the worker reports about a run is what became of its job."""
+
+import logging
+import threading
+
+import pytest
+from django.db import IntegrityError, connection, transaction
+
+from django_leasequeue import Discard, Snooze
+from django_leasequeue.db import DatabaseNow
+from django_leasequeue.exceptions import JobTimeout
+from django_leasequeue.jobs.claimed_job import terms_of
+from django_leasequeue.models import Job
+from django_leasequeue.outcomes import Cancelled
+from django_leasequeue.signals import job_settled
+from django_leasequeue.testing import run_jobs
+from django_leasequeue.worker.drain import DrainProgress
+from django_leasequeue.worker.in_process import InProcess
+from django_leasequeue.worker.run import atomic
+from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
+from tests.executor import Working
+from tests.factories import JobFactory
+from tests.helpers import DEADLINE, eventually, paused
+from tests.job_rows import claim, row, temporary_task
+from tests.task_runs import context_of
+from tests.workers import options
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def warnings_of(caplog):
+    return [
+        one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING
+    ]
+
+
+# --- An atomic task that has committed has not lost its lease
+
+
+@pytest.fixture
+def working():
+    working = Working()
+    yield working
+    working.executor.close(60, 0)
+
+
+@pytest.mark.parametrize("retention", [3600, 0])
+@pytest.mark.parametrize("held_in", ["_note_commit", "callback"])
+def test_no_loss_is_reported_after_the_commit(
+    working, retention, held_in, settings, caplog
+):
+    settings.LEASEQUEUE = {"RETENTION": retention}
+    checked = []
+
+    class Project:
+        def callback(self, context):
+            checked.append(context.check())
+
+    def book(context):
+        transaction.on_commit(lambda: Project().callback(context))
+
+    with (
+        temporary_task(
+            book, name="tests.book", atomic=True, takes_context=True
+        ) as task,
+        paused(Project if held_in == "callback" else atomic._Attempt, held_in) as pause,
+    ):
+        task.dispatch()
+        [job] = working.start_all()
+        pause.wait()
+        # As the supervisor reports it, and as the clock does once no renewals come.
+        working.running.lose(job.token, [job.id], "it is succeeded")
+        working.running.cancel(job.token, [job.id])
+        job.renewed_at -= 10 * job.lease
+        working.running.lose_overdue()
+        pause.resume()
+        assert working.word(job) == "succeeded"
+    assert (checked, warnings_of(caplog)) == ([None], [])
+
+
+def test_a_stop_during_on_commit_reports_the_success():
+    working, called = Working(), []
+    reached, go = threading.Event(), threading.Event()
+
+    def book():
+        transaction.on_commit(lambda: (reached.set(), go.wait(DEADLINE)))
+
+    with temporary_task(
+        book, name="tests.book", atomic=True, on_success=called.append
+    ) as task:
+        task.dispatch()
+        [job] = working.start_all()
+        assert reached.wait(DEADLINE)
+        assert working.executor.abandon(give_back=True) == 0
+        assert working.word(job) == "succeeded"
+        eventually(lambda: called and not working.running)
+        assert working.executor.close(60, 0) == 1
+        go.set()
+        for thread in working.executor._threads.threads:
+            thread.join(DEADLINE)
+
+
+def run_atomic(function):
+    def settle(job, outcome):
+        return Job.objects.settle([(job, outcome)], with_writes=True)[0]
+
+    with temporary_task(function, name="tests.book", atomic=True) as task:
+        task.dispatch()
+        [job] = claim()
+        context = context_of(job)
+        return atomic.run_and_settle(
+            job, context, using="default", settle=settle
+        ), context
+
+
+@pytest.mark.parametrize("retention", [3600, 0])
+def test_an_error_in_an_earlier_callback_is_no_failed_commit(retention, settings):
+    settings.LEASEQUEUE = {"RETENTION": retention}
+
+    def interrupted():
+        raise JobTimeout
+
+    def book():
+        connection.run_on_commit.insert(0, (set(), interrupted, False))
+
+    ended, context = run_atomic(book)
+    assert ended.settled is not None
+    assert ended.outcome is context.committed
+
+
+def test_the_lease_counts_again_after_a_failed_commit(monkeypatch):
+    def refuse():
+        raise IntegrityError("a deferred constraint")
+
+    ended, context = run_atomic(
+        lambda: monkeypatch.setattr(connection, "_commit", refuse)
+    )
+    monkeypatch.undo()
+    context.lose("as the test asked")
+    assert (ended.settled, context.lease_lost) == (None, True)
+
+
+# --- A job that is cancelled in place of its run's outcome
+
+REQUESTS = {
+    "cancel": {"cancel_requested_at": DatabaseNow()},
+    "supersede": {"superseded_by": 7},
+}
+
+
+@pytest.fixture
+def settled():
+    seen = []
+
+    def receive(sender, outcome, **kwargs):
+        seen.append(outcome)
+
+    job_settled.connect(receive)
+    yield seen
+    job_settled.disconnect(receive)
+
+
+@pytest.mark.parametrize("is_atomic", [False, True])
+@pytest.mark.parametrize(
+    "asked, attempts, error",
+    [
+        ("cancel", 1, OSError("gone")),
+        ("cancel", 2, OSError("gone")),
+        ("cancel", 2, Discard("gone")),
+        ("supersede", 2, OSError("gone")),
+        ("supersede", 1, Snooze(60)),
+    ],
+)
+def test_everything_reports_the_cancel(
+    working, settled, asked, attempts, error, is_atomic, caplog
+):
+    called = []
+
+    def work():
+        raise error
+
+    hooks = dict.fromkeys(("on_failure", "on_retry", "on_success"), called.append)
+    with (
+        temporary_task(work, name="tests.work", atomic=is_atomic, **hooks) as task,
+        caplog.at_level("INFO", "django_leasequeue.worker"),
+    ):
+        task.using(max_attempts=attempts).dispatch()
+        [job] = claim()
+        Job.objects.update(**REQUESTS[asked])
+        working.executor.start([job])
+        # A drain's exit code goes by this word.
+        assert working.word(job) == "cancelled"
+        eventually(lambda: not working.running)
+    assert (row(job)["status"], called, settled) == ("cancelled", [], [Cancelled()])
+    [counted] = working.executor.counter._counts.values()
+    assert counted.outcomes == {"cancelled": 1}
+    assert warnings_of(caplog) == []
+    assert ("its run had failed" in caplog.text) is not isinstance(error, Snooze)
+
+
+@pytest.mark.parametrize("asked", REQUESTS)
+def test_the_test_kit_does_not_raise_for_a_cancelled_run_that_timed_out(asked):
+    def work(context):
+        Job.objects.update(**REQUESTS[asked])
+        context.limit.deadline = 0
+
+    with temporary_task(
+        work, name="tests.work", takes_context=True, timeout=600
+    ) as task:
+        task.using(max_attempts=1 if asked == "cancel" else 2).dispatch()
+        [ran] = run_jobs()
+    assert ran.word == ran.job.status == "cancelled"
+    assert ran.job.errors[0]["exception_class"].endswith("JobTimeout")
+
+
+@pytest.mark.parametrize("asked, wait", [("cancel", None), ("supersede", 1.0)])
+def test_a_killed_run_is_reported_as_cancelled(asked, wait, caplog):
+    job = JobFactory(leased=True, **REQUESTS[asked])
+    run = TimedRun(job.processing_token, job.pk, 1.0, 0.0, wait)
+    _, killed = TimedOutRun(run, 2.0).settle("default")
+    assert (killed.outcome, row(job)["status"]) == (Cancelled(), "cancelled")
+    assert warnings_of(caplog) == []
+
+
+@pytest.mark.parametrize("asked", REQUESTS)
+def test_a_release_that_cancels_is_not_logged_as_a_rerun(asked, caplog):
+    JobFactory.create_batch(2)
+    kept, ended = jobs = claim()
+    Job.objects.filter(pk=ended.id).update(**REQUESTS[asked])
+    keeper = InProcess(options(), DrainProgress(), shown=False)._keeper
+    keeper.announce(kept.token, None)
+    keeper.claimed(kept.token, terms_of(jobs))
+    keeper.give_back(None, None)
+    keeper.start()
+    assert keeper.close(DEADLINE)
+    assert warnings_of(caplog) == [
+        f"Given back, to be run again: job {kept.id} (the worker stops).",
+        f"Cancelled instead of being run again: job {ended.id} (the worker stops).",
+    ]
+
+
+@pytest.mark.parametrize("asked", REQUESTS)
+def test_a_recovery_that_cancels_is_logged_as_a_cancel(asked, caplog):
+    job = JobFactory(expired=True, **REQUESTS[asked])
+    with caplog.at_level("INFO", "django_leasequeue.jobs"):
+        assert claim() == []
+    assert [(one.job_id, one.change) for one in caplog.records] == [
+        (job.pk, "cancelled")
+    ]
