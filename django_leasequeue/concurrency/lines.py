@@ -41,7 +41,9 @@ _LINES = 20
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = SECOND, 30 * SECOND
 # How long an empty line is kept after its last start has left the window.
 _KEPT = 3600 * SECOND
-_INDEX = "leasequeue_line_order"
+# The order of the places of one line, and their index.
+ORDER = ("queue", "rank", "due", "job")
+INDEX = "leasequeue_line_order"
 
 
 class MissingLines(Exception):
@@ -332,8 +334,8 @@ class Lines:
 
     def _read(self, line: _Line, most: int, **queues: str) -> list[tuple[str, _Place]]:
         places = self._places.filter(line=line.pk, **queues)
-        places = places.order_by("queue", "rank", "due", "job")
-        with db.force_index(places, _INDEX):
+        places = places.order_by(*ORDER)
+        with db.force_index(places, INDEX):
             found = list(places.values_list("queue", *_Place._fields)[:most])
         return [(queue, _Place(*place)) for queue, *place in found]
 

@@ -22,6 +22,7 @@ from django_leasequeue.monitoring.current import (
     running,
     schedules,
 )
+from django_leasequeue.monitoring.stuck import stuck_jobs
 from django_leasequeue.monitoring.trends import (
     MOST_COUNTED,
     AsDict,
@@ -42,7 +43,8 @@ MANY_PAUSED, MANY_BLOCKED = 100, 1000
 class Limits:
     """The limits within which a queue is healthy; a limit of None is not checked.
 
-    - `max_age`: seconds for which a ready job may have waited.
+    - `max_age`: seconds for which a ready job may have waited, or a job may have stayed blocked
+      although nothing holds it back.
     - `max_late`: seconds for which the tick of a schedule may be overdue; ignored with
       `queues`.
     - `max_failures`: jobs that may have failed permanently in the last `window` seconds.
@@ -66,9 +68,9 @@ class Limits:
 class Problem(AsDict):
     """A problem found by a health check.
 
-    `kind`: "age", "schedule", "failures", "silent", "host", "workers" or "read_only". If there
-    are very many of a kind, the last one says in `data["further"]` how many were omitted. The
-    kinds of warnings are "stranded", "no_worker", "paused" and "blocked".
+    `kind`: "age", "stuck", "schedule", "failures", "silent", "host", "workers" or "read_only".
+    If there are very many of a kind, the last one says in `data["further"]` how many were omitted.
+    The kinds of warnings are "stranded", "no_worker", "paused" and "blocked".
     """
 
     kind: str
@@ -114,9 +116,9 @@ def health(using: str, limits: Limits) -> Health:
 def judged(found: Figures, limits: Limits) -> Health:
     """Judge figures by the limits.
 
-    Sends one more statement for late schedules, and some to count failures if they are limited.
+    Sends further queries for stuck jobs, for late schedules, and for failures if they are limited.
     """
-    checks = (_read_only, _ages, _unattended, _late, _failing, _silent, _host)
+    checks = (_read_only, _ages, _stuck, _unattended, _late, _failing, _silent, _host)
     cautions = (_stranded, _no_worker, _paused, _blocked)
     return Health(
         found,
@@ -174,6 +176,23 @@ def _ages(found: Figures, limits: Limits) -> Iterator[Problem]:
             )
             data = {"queue": queue, "age": age, "limit": most}
             yield _problem("age", sentence, data, age=span(age), limit=span(most))
+
+
+def _stuck(found: Figures, limits: Limits) -> Iterator[Problem]:
+    """Yield a problem for each queue with due jobs that workers skip without a reason."""
+    max_age = limits.max_age
+    if max_age is None:
+        return
+    for queue, ids in stuck_jobs(found.database, max_age, limits.queues).items():
+        # Workers that lag this far unblock jobs late too, and _ages() reports the queue.
+        if found.oldest_ready.get(queue, 0.0) > max_age:
+            continue
+        sentence = _(
+            "Queue %(queue)r: job %(job)s is stuck. Nothing has held it back for over "
+            "%(limit)s, but no worker has made it ready."
+        )
+        data = {"queue": queue, "job": ids[0], "jobs": ids[:50], "limit": max_age}
+        yield _problem("stuck", sentence, data, limit=span(max_age))
 
 
 def _unattended(found: Figures, limits: Limits) -> Iterator[Problem]:
@@ -334,7 +353,7 @@ class Overview(AsDict):
 
 
 def overview(using: str, window: float = 3600.0) -> Overview:
-    """Read an Overview in about twenty queries, regardless of table size."""
+    """Read an Overview in about thirty queries, regardless of table size."""
     found = figures(using, window)
     runs, more = running(using)
     planned, more_schedules = schedules(using)

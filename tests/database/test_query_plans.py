@@ -17,7 +17,7 @@ from django_leasequeue.dedup import Dedup
 from django_leasequeue.jobs import dependencies, remove, wait, why
 from django_leasequeue.jobs.groups import GroupState
 from django_leasequeue.models import Job, Queue, Slots, Worker
-from django_leasequeue.monitoring import current, figures, overview
+from django_leasequeue.monitoring import current, figures, overview, stuck
 from django_leasequeue.outcomes import Failed, Succeeded
 from tests.factories import JobFactory, make_worker
 from tests.job_rows import claim
@@ -591,6 +591,7 @@ def test_figures(monkeypatch):
 def test_overview(monkeypatch):
     """What the dashboard asks beyond the figures: no more is read than it tells."""
     monkeypatch.setattr(current, "MOST_COUNTED", 50)
+    monkeypatch.setattr(stuck, "TABLE_END_SIZE", 50)
     with watched("other") as of_figures:
         figures("other")
     with watched("other") as seen:
@@ -599,3 +600,18 @@ def test_overview(monkeypatch):
     for statement in seen[len(of_figures) :]:
         assert not statement.scans, statement
         assert statement.touched <= 3 * (len(found.running) + 200), statement
+
+
+def test_stuck_jobs(monkeypatch):
+    """The check reads a few rows for each job of its sample, however many are blocked."""
+    monkeypatch.setattr(stuck, "PAGE_SIZE", 20)
+    monkeypatch.setattr(stuck, "TABLE_END_SIZE", 20)
+    first = JobFactory(using="other", group="g")
+    for options in ({"after": first}, {"after_group": "g"}):
+        add.using(database="other", **options).dispatch(1, 2)
+    with watched("other") as seen:
+        found = stuck.stuck_jobs("other", 0, ["q2", "default"])
+    assert list(found) == ["q2"]
+    for statement in seen:
+        assert not statement.scans, statement
+        assert statement.touched <= FEW, statement

@@ -44,8 +44,8 @@ class Command(BaseCommand):
             type=_span_or_none,
             default=usual.max_age,
             metavar="SPAN",
-            help="How long a ready job may wait for a worker; 'none' skips this check. Default: "
-            "300.",
+            help="How long a job that nothing holds back may wait for a worker; 'none' skips "
+            "this check. Default: 300.",
         )
         parser.add_argument(
             "--max-late",

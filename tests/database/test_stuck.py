@@ -1,0 +1,219 @@
+"""The health check fails for a due job that nothing holds back, and never for a real wait."""
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from django_leasequeue import Concurrency, Group, Rate
+from django_leasequeue.db import DatabaseNow
+from django_leasequeue.models import Job, Queue, Slots, WaitingJob, WaitingLine
+from django_leasequeue.models.job import GroupWait
+from django_leasequeue.monitoring import Limits, health, overview, stuck
+from django_leasequeue.testing import moving_clock
+from tests.factories import JobFactory, make_worker
+from tests.job_rows import claim, statements
+from tests.tasks import add
+
+HOUR, MAX_AGE = 3600, 300
+RATE = Rate("k", 1, per=HOUR)
+# The options of a job, and of one that has to wait for it.
+WAITS = {
+    "key": lambda first: {"concurrency": "k"},
+    "keys": lambda first: {"concurrency": ["k", "other"]},
+    "after": lambda first: {"after": first},
+    "after a Group": lambda first: {"after": Group("g")},
+    "after_group": lambda first: {"after_group": "g"},
+}
+
+
+@pytest.fixture(autouse=True)
+def clock(settings):
+    settings.LEASEQUEUE = {**settings.LEASEQUEUE, "LEASE": 1000 * HOUR}
+    with moving_clock() as clock:
+        yield clock
+
+
+def dispatch(**options):
+    return add.using(**options).dispatch(1, 2).job
+
+
+def reported(**limits):
+    problems = health("default", Limits(**limits)).problems
+    return [pk for one in problems if one.kind == "stuck" for pk in one.data["jobs"]]
+
+
+def end_silently(job):
+    """End a job without unblocking others, as when its worker dies right after the commit."""
+    Job.objects.filter(pk=job.pk).update(
+        status="succeeded",
+        finished_at=DatabaseNow(),
+        processing_token=None,
+        processing_until=None,
+    )
+
+
+def start_wait(wait="key"):
+    """Return a running job and a job that is blocked by it."""
+    first = dispatch(concurrency="k", group="g")
+    waiting = dispatch(**WAITS[wait](first))
+    assert [job.id for job in claim() + claim()] == [first.pk]
+    return first, waiting
+
+
+@pytest.mark.parametrize("wait", WAITS)
+def test_a_job_is_stuck_some_time_after_its_reason_has_ended(clock, wait):
+    first, waiting = start_wait(wait)
+    clock.move(HOUR)
+    assert reported() == []
+    end_silently(first)
+    clock.move(MAX_AGE - 100)
+    assert reported() == []
+    clock.move(101)
+    assert reported() == [waiting.pk]
+    Job.objects.call_forgotten("")
+    Job.objects.start_after_groups()
+    assert [job.id for job in claim()] == [waiting.pk]
+    assert reported() == []
+
+
+def test_the_first_job_of_a_line_that_no_worker_advances(clock):
+    _, second, _ = (dispatch(rate=RATE) for _ in range(3))
+    claim()
+    clock.move(HOUR + MAX_AGE - 100)
+    assert reported() == []
+    clock.move(101)
+    assert reported() == [second.pk]
+
+
+def test_a_job_behind_one_with_a_lower_rate(clock):
+    _, old = dispatch(rate=RATE), dispatch(rate=RATE)
+    claim()
+    new = dispatch(rate=Rate("k", 100, per=HOUR))
+    claim()
+    clock.move(HOUR / 2)
+    assert (claim(), reported()) == ([], [])
+    old.cancel()
+    assert reported() == []
+    # An earlier release lets the line sleep until the cancelled job's turn.
+    WaitingLine.objects.update(wake_at=DatabaseNow(HOUR / 2))
+    assert reported() == [new.pk]
+
+
+def test_a_job_behind_one_with_a_lower_concurrency_limit(clock):
+    _, old = start_wait()
+    new = dispatch(concurrency=Concurrency("k", 2))
+    claim()
+    clock.move(HOUR)
+    Job.objects.filter(pk=old.pk).update(blocked=1)
+    assert Job.objects.get(pk=new.pk).blocked
+    assert reported() == []
+    Job.objects.filter(pk=old.pk).delete()
+    assert reported() == [new.pk]
+
+
+def test_one_limit_of_several_is_reason_enough(clock):
+    dispatch(rate=RATE, concurrency="k")
+    dispatch(rate=RATE, concurrency="k")
+    claim()
+    clock.move(10 * HOUR)
+    assert reported() == []
+
+
+@pytest.mark.parametrize(
+    ("wait", "model"),
+    [
+        ("key", Slots),
+        ("keys", WaitingJob),
+        ("keys", WaitingLine),
+        ("after", GroupWait),
+        ("after_group", GroupWait),
+    ],
+)
+def test_a_job_whose_bookkeeping_is_lost(clock, wait, model):
+    first, waiting = start_wait(wait)
+    model.objects.all().delete()
+    end_silently(first)
+    clock.move(HOUR)
+    assert reported() == [waiting.pk]
+
+
+def test_any_mark_without_a_reason(clock):
+    jobs = [JobFactory(blocked=value) for value in range(1, 8)]
+    JobFactory(blocked=1, run_at=DatabaseNow(2 * HOUR))
+    JobFactory(blocked=1, expires_at=DatabaseNow(60))
+    assert reported() == []
+    clock.move(HOUR)
+    assert reported() == [job.pk for job in jobs]
+    # The remedy that the manual names.
+    marked = Job.objects.filter(pk__in=[job.pk for job in jobs])
+    marked.cancel()
+    marked.retry()
+    assert len(claim()) == len(jobs)
+
+
+def test_a_job_of_a_lost_worker_that_nobody_recovers(clock):
+    lost = JobFactory(expired=True, worker="lost")
+    JobFactory(expired=True, worker="live")
+    assert reported() == []
+    clock.move(HOUR)
+    make_worker(name="live")
+    assert reported() == [lost.pk]
+
+
+def test_pauses_and_the_limits_of_the_check(clock):
+    job = JobFactory(blocked=1)
+    clock.move(HOUR)
+    assert reported(max_age=None) == reported(max_age=1e18) == []
+    assert reported(queues=("other",)) == []
+    Queue.objects.pause("default")
+    assert reported() == []
+    Queue.objects.resume("default")
+    assert reported() == []
+    clock.move(HOUR)
+    assert reported(queues=("default",)) == [job.pk]
+
+
+def test_a_job_that_is_unblocked_during_the_check(clock, monkeypatch):
+    JobFactory(blocked=1)
+    clock.move(HOUR)
+    without_reason = stuck._without_reason
+
+    def unblock_first(*args):
+        Job.objects.update(blocked=0)
+        return without_reason(*args)
+
+    monkeypatch.setattr(stuck, "_without_reason", unblock_first)
+    assert reported() == []
+
+
+def test_long_waits_neither_hide_a_stuck_job_nor_add_queries(clock, monkeypatch):
+    monkeypatch.setattr(stuck, "PAGE_SIZE", 2)
+    monkeypatch.setattr(stuck, "TABLE_END_SIZE", 1)
+    dispatch(concurrency="a", group="a")
+    first, waiting = dispatch(concurrency="k"), dispatch(concurrency="k")
+    claim()
+    end_silently(first)
+    counts = set()
+    for _ in range(2):
+        for _ in range(5):
+            dispatch(concurrency="a")
+            dispatch(after_group="a")
+        claim()
+        clock.move(HOUR)
+        with statements() as sent:
+            assert stuck.stuck_jobs("default", MAX_AGE) == {"default": [waiting.pk]}
+        counts.add(len(sent))
+    assert len(counts) == 1
+
+
+def test_the_command_and_the_dashboard(clock, capsys):
+    job = JobFactory(blocked=1)
+    clock.move(HOUR)
+    make_worker()
+    with pytest.raises(CommandError, match="1 problem found"):
+        call_command("checkjobs")
+    [problem] = overview("default").health.problems
+    assert problem.sentence == (
+        f"Queue 'default': job {job.pk} is stuck. Nothing has held it back for over 5 minutes, "
+        "but no worker has made it ready."
+    )
+    assert problem.sentence in " ".join(capsys.readouterr().out.split())
