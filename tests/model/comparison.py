@@ -5,7 +5,7 @@ from django.db import connection
 from tests.model.driver import Driver, rows_of
 from tests.model.reference import Model, call
 
-# Seconds that pass before each call. The longest that the docs let a worker be late is 30.
+# Seconds that pass after each call. The longest that the docs let a worker be late is 30.
 TICK = 60
 # The causes of a job that waits only for its turn.
 _TURN = {"next", "behind", "in_line"}
@@ -21,13 +21,13 @@ class Comparison:
         self._explained = {}
 
     def step(self, call_):
-        """Let a TICK pass, make the call, check followers, compare, and return the answer."""
+        """Make the call, check followers, compare, let a TICK pass, and return the answer."""
         self.calls.append(call_)
         try:
-            self.apply(call("sleep", seconds=TICK))
             answer = self.apply(call_)
             self.apply(call("check_followers"))
             self.compare()
+            self.apply(call("sleep", seconds=TICK))
         except Exception as error:
             error.add_note("\n".join(["The calls:", *(f"{c}," for c in self.calls)]))
             raise
@@ -35,7 +35,10 @@ class Comparison:
 
     def apply(self, call_):
         """Make the call to both, compare the answers, and return the model's."""
-        real, expected = self.driver.apply(call_), self.model.apply(call_)
+        real = self.driver.apply(call_)
+        if call_.verb == "claim":
+            call_ = call("claim", **call_.arguments, started=real)
+        expected = self.model.apply(call_)
         if not agrees(call_, real, expected, self.model):
             raise AssertionError(f"{call_} answers {real}, and the model {expected}.")
         return expected
@@ -63,11 +66,13 @@ def agrees(call_, real, expected, model):
         # Of several mistakes in one call, any may be reported.
         return call_.verb != "dispatch" and real in _REFUSALS and expected in _REFUSALS
     if call_.verb == "why":
-        # Until a claim has found a limit full, its jobs count as waiting for their turn.
-        has_limits = any(job.limits for job in model.jobs.values())
+        # Until a claim has found that a limit is full or a job has expired, the job counts as
+        # waiting for its turn.
+        jobs = model.jobs.values()
+        is_open = any(job.limits or job.expires_at for job in jobs)
         return (
             bool(real)
-            and (has_limits or model.in_transaction)
+            and is_open
             and real - _TURN in (expected - _TURN, expected - _TURN - {"blocked"})
         )
     return False

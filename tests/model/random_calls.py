@@ -132,7 +132,7 @@ class RandomCalls:
             # 65: the next call may claim the job less than ten seconds before its expiry.
             seconds = self._one_of([*DURATIONS, 65])
             is_instant = self._maybe(1, 4)
-            at = self._model.now + 60 + seconds
+            at = self._model.now + seconds
             spec |= {"expires_at": at} if is_instant else {"expires": seconds}
         if self._uses("details"):
             spec["priority"] = self._one_of([1, -1])

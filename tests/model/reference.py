@@ -491,10 +491,11 @@ class Model:
 
     # --- Claiming (workers.md, concurrency.md)
 
-    def claim(self, token, queues, limit=1, alone=False):
+    def claim(self, token, queues, limit=1, alone=False, started=None):
         """Recover lost jobs, cancel expired ones, and return the runs that start.
 
         `queues`: in the worker's order. `alone`: whether to take suspects or the other jobs.
+        `started`: the runs that the real queue has chosen, for where it has a choice.
         """
         for job in list(self.jobs.values()):
             is_lost = job.status == "running" and job.lease_ends <= self.now
@@ -502,9 +503,24 @@ class Model:
                 self._lose_worker(job, alone=job.suspect)
         self._expire(self.jobs.values())
         runs = set()
-        while len(runs) < limit and (ready := self._ready(queues, alone)):
-            runs.add(self._start(ready[0], token))
+        for job in self._ready(queues, alone):
+            stays = started is not None and (job.name, job.claims + 1) not in started
+            if len(runs) == limit or self._full_limits(job):
+                continue
+            if not (stays and self._is_behind_smaller_limit(job)):
+                runs.add(self._start(job, token))
         return runs
+
+    def _is_behind_smaller_limit(self, job):
+        """Whether an earlier job waits for the same key. Then this one may start, or wait too."""
+        jobs = sorted(self.jobs.values(), key=lambda one: one.claim_order)
+        return any(
+            (full.key, full.per) == (own.key, own.per)
+            for other in jobs[: jobs.index(job)]
+            if other.status == "pending" and other.queue == job.queue
+            for full in self._full_limits(other)
+            for own in job.limits
+        )
 
     def claim_job(self, token, job):
         """Start this job, even if it isn't due or its queue is paused. Return the run or None."""
@@ -727,7 +743,8 @@ class Model:
         )
 
     def _has_expired(self, job):
-        return self._expires_before(job, job.finished_at or self.now)
+        is_finished = job.finished_at is not None
+        return self._expires_before(job, job.finished_at if is_finished else self.now)
 
     def _expire(self, jobs):
         """Cancel the expired ones among these jobs, and return all."""
