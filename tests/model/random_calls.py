@@ -17,6 +17,7 @@ FEATURES = [
 ]
 # No duration is whole minutes, so it never ends exactly at a call: see comparison.TICK.
 DURATIONS = [150, 930, 3630]
+QUEUES = ["default", "other", "capped", "metered"]
 # Verbs with their weights.
 CALLERS = {
     "dispatch": 12, "dispatch_many": 4, "chain": 1, "cancel": 4, "retry": 4, "change": 3,
@@ -27,6 +28,14 @@ WORKERS = {
     "claim": 14, "claim_job": 2, "settle": 12, "release": 2, "renew": 1, "progress": 1,
     "record_step": 2, "predecessors": 3, "cancel_requested": 1,
 }  # fmt: skip
+CHANGES = {
+    "arg": [0, 1, 2],
+    "priority": [0, 1, -1],
+    "delay": [0, *DURATIONS],
+    "run_at": [*DURATIONS, -150],
+    "queue": QUEUES,
+    "max_attempts": [3],
+}
 OUTCOMES = {
     "Succeeded": [1, 2],
     "Failed": [None],
@@ -93,7 +102,7 @@ class RandomCalls:
         return sorted({self._job(*statuses) for _ in range(self._one_of([1, 1, 2]))})
 
     def _queue(self):
-        return self._one_of(["default", "other", "capped", "metered"])
+        return self._one_of(QUEUES)
 
     def _group(self):
         return self._one_of(["g", "h"])
@@ -219,19 +228,11 @@ class RandomCalls:
         return {"jobs": self._jobs("pending")}
 
     def change(self):
-        values = {
-            "arg": lambda: self._one_of([0, 1, 2]),
-            "priority": lambda: self._one_of([0, 1, -1]),
-            "delay": lambda: self._one_of([0, *DURATIONS]),
-            "run_at": self._time,
-            "queue": self._queue,
-            "max_attempts": lambda: 3,
-        }
-        names = self._one_of([*([name] for name in values), ["arg", "queue", "delay"]])
-        return {
-            "jobs": self._jobs("pending"),
-            **{name: values[name]() for name in names},
-        }
+        names = self._one_of([*([name] for name in CHANGES), ["arg", "queue", "delay"]])
+        values = {name: self._one_of(CHANGES[name]) for name in names}
+        if "run_at" in values:
+            values["run_at"] += self._model.now
+        return {"jobs": self._jobs("pending"), **values}
 
     def force_release(self):
         jobs = self._jobs("running")

@@ -507,20 +507,24 @@ class Model:
             stays = started is not None and (job.name, job.claims + 1) not in started
             if len(runs) == limit or self._full_limits(job):
                 continue
-            if not (stays and self._is_behind_smaller_limit(job)):
+            if not (stays and self._may_wait_its_turn(job)):
                 runs.add(self._start(job, token))
         return runs
 
-    def _is_behind_smaller_limit(self, job):
-        """Whether an earlier job waits for the same key. Then this one may start, or wait too."""
+    def _may_wait_its_turn(self, job):
+        """Whether a job that has room may still wait, behind an earlier job of the same key.
+
+        That job has a smaller limit, or needs another kind of process. The docs allow both orders.
+        """
         jobs = sorted(self.jobs.values(), key=lambda one: one.claim_order)
-        return any(
-            (full.key, full.per) == (own.key, own.per)
-            for other in jobs[: jobs.index(job)]
-            if other.status == "pending" and other.queue == job.queue
-            for full in self._full_limits(other)
-            for own in job.limits
-        )
+        keys = {(one.key, one.per) for one in job.limits}
+        for other in jobs[: jobs.index(job)]:
+            if other.status == "pending" and other.queue == job.queue:
+                is_alike = other.suspect == job.suspect
+                limits = self._full_limits(other) if is_alike else other.limits
+                if any((one.key, one.per) in keys for one in limits):
+                    return True
+        return False
 
     def claim_job(self, token, job):
         """Start this job, even if it isn't due or its queue is paused. Return the run or None."""
