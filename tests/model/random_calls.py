@@ -20,14 +20,25 @@ DURATIONS = [150, 930, 3630]
 QUEUES = ["default", "other", "capped", "metered"]
 # Verbs with their weights.
 CALLERS = {
-    "dispatch": 12, "dispatch_many": 4, "chain": 1, "cancel": 4, "retry": 4, "change": 3,
-    "force_release": 2, "run_now": 1, "remove": 1, "prune": 1, "pause": 1, "resume": 1,
-    "job_cancel": 1, "job_retry": 1, "job_wait": 1, "wait": 1, "why": 1, "sleep": 3, "atomic": 8,
+    "dispatch": 12, "dispatch_many": 3, "chain": 2, "atomic": 12, "sleep": 4,
+    "cancel": 4, "retry": 6, "change": 4, "force_release": 2, "run_now": 1, "remove": 2,
+    "prune": 2, "pause": 1, "resume": 2, "wait": 1, "why": 1,
+    "job_cancel": 1, "job_retry": 1, "job_wait": 1,
 }  # fmt: skip
 WORKERS = {
-    "claim": 14, "claim_job": 2, "settle": 12, "release": 2, "renew": 1, "progress": 1,
-    "record_step": 2, "predecessors": 3, "cancel_requested": 1,
+    "claim": 22, "claim_job": 3, "settle": 18, "release": 3, "renew": 2, "progress": 1,
+    "record_step": 4, "predecessors": 10, "cancel_requested": 1,
 }  # fmt: skip
+IN_TRANSACTION = CALLERS | {"atomic": 4, "cancel": 14, "force_release": 10, "prune": 0}
+# The status of the jobs that a verb is for. Without such a job, the verb is drawn less often.
+STATUSES = {
+    "cancel": UNFINISHED,
+    "force_release": ["running"],
+    **dict.fromkeys(
+        ["retry", "job_retry", "prune"], ("succeeded", "failed", "cancelled")
+    ),
+    **dict.fromkeys(["claim", "claim_job", "change", "run_now"], ("pending",)),
+}
 CHANGES = {
     "arg": [0, 1, 2],
     "priority": [0, 1, -1],
@@ -54,15 +65,21 @@ class RandomCalls:
         # The names of all jobs that were added, including those removed or rolled back since.
         self._added = []
         self._names, self._tokens = count(1), count(1)
-        self._draw = self._model = None
+        self._draw = self._model = self._verb = None
+        # The job that most calls of the current transaction are about.
+        self._focus = None
 
     def next(self, draw, model, verbs=CALLERS | WORKERS):
         """Return a call that can be made to this model. `draw`: returns a value of a strategy."""
         self._draw, self._model = draw, model
         self._added += [name for name in model.jobs if name not in self._added]
-        possible = [verb for verb in verbs if self._is_possible(verb)]
-        verb = self._one_of([verb for verb in possible for _ in range(verbs[verb])])
-        return call(verb, **getattr(self, verb)())
+        statuses = {job.status for job in model.jobs.values()}
+        choices = []
+        for verb in filter(self._is_possible, verbs):
+            is_idle = verb in STATUSES and statuses.isdisjoint(STATUSES[verb])
+            choices += [verb] * (verbs[verb] // 4 if is_idle else verbs[verb])
+        self._verb = self._one_of(choices)
+        return call(self._verb, **getattr(self, self._verb)())
 
     def _is_possible(self, verb):
         model = self._model
@@ -89,17 +106,20 @@ class RandomCalls:
     def _uses(self, feature, times=1, out_of=2):
         return feature in self.features and self._maybe(times, out_of)
 
-    def _job(self, *statuses):
-        """Return the name of a job, which mostly has one of these statuses."""
+    def _job(self):
+        """Return the name of a job, mostly of one that the verb is for."""
+        if self._focus is not None and self._maybe(3, 4):
+            return self._focus
+        statuses = STATUSES.get(self._verb, ())
         suited = [
-            name for name, job in self._model.jobs.items() if job.status in statuses
+            job.name for job in self._model.jobs.values() if job.status in statuses
         ]
-        return self._one_of(self._added + suited * (2 + len(self._added)))
+        return self._one_of(suited if suited and self._maybe(5, 6) else self._added)
 
-    def _jobs(self, *statuses):
-        if self._maybe(1, 4):
+    def _jobs(self):
+        if self._maybe(1, 5):
             return list(self._model.jobs)
-        return sorted({self._job(*statuses) for _ in range(self._one_of([1, 1, 2]))})
+        return sorted({self._job() for _ in range(self._one_of([1, 1, 2]))})
 
     def _queue(self):
         return self._one_of(QUEUES)
@@ -147,10 +167,14 @@ class RandomCalls:
             spec["priority"] = self._one_of([1, -1])
         if self._uses("details", 1, 4):
             spec |= {"max_attempts": 3, "meta": {"a": spec["arg"]}, "timeout": 30}
+        holder = self._added and self._model.jobs.get(self._job())
+        if holder and holder.dedup_id and self._maybe():
+            dedup = spec.get("dedup", {}) | {"id": holder.dedup_id}
+            spec |= {"task": holder.task, "queue": holder.queue, "dedup": dedup}
         return spec | self._limits() | self._dependencies(earlier)
 
     def _dedup(self):
-        dedup = {"id": self._one_of(["id0", "id0", "id1"])}
+        dedup = {"id": self._one_of(["id0", "id1", "id2"])}
         if self._maybe(1, 3):
             dedup["ttl"] = self._one_of(DURATIONS)
         if self._maybe(1, 3):
@@ -206,42 +230,40 @@ class RandomCalls:
     def atomic(self):
         # Later calls are drawn for the state that the earlier ones leave.
         draw, model, calls = self._draw, deepcopy(self._model), []
-        for _ in range(self._one_of([1, 2, 2, 3, 4])):
-            verbs = CALLERS | {"atomic": 0 if model.in_transaction else 3, "prune": 0}
-            was_in_transaction, model.in_transaction = model.in_transaction, True
+        is_savepoint, model.in_transaction = model.in_transaction, True
+        if model.jobs and not is_savepoint:
+            running = [
+                job.name for job in model.jobs.values() if job.status == "running"
+            ]
+            self._focus = self._one_of(
+                running if running and self._maybe(3, 4) else list(model.jobs)
+            )
+        verbs = IN_TRANSACTION | ({"atomic": 0} if is_savepoint else {})
+        for _ in range(self._one_of([1, 2, 2, 3, 3, 4])):
             calls.append(self.next(draw, model, verbs))
             model.apply(calls[-1])
             self._added += [name for name in model.jobs if name not in self._added]
-            model.in_transaction = was_in_transaction
+        self._focus = self._focus if is_savepoint else None
         return {"calls": calls, "commit": not self._maybe(1, 4)}
 
     def sleep(self):
         return {"seconds": self._one_of([120, 900, 1200, 1800, 3600])}
 
     def cancel(self):
-        return {"jobs": self._jobs(*UNFINISHED)}
+        return {"jobs": self._jobs()}
 
-    def retry(self):
-        return {"jobs": self._jobs("succeeded", "failed", "cancelled")}
-
-    def run_now(self):
-        return {"jobs": self._jobs("pending")}
+    retry = run_now = remove = wait = cancel
 
     def change(self):
         names = self._one_of([*([name] for name in CHANGES), ["arg", "queue", "delay"]])
         values = {name: self._one_of(CHANGES[name]) for name in names}
         if "run_at" in values:
             values["run_at"] += self._model.now
-        return {"jobs": self._jobs("pending"), **values}
+        return {"jobs": self._jobs(), **values}
 
     def force_release(self):
-        jobs = self._jobs("running")
+        jobs = self._jobs()
         return {"jobs": jobs} | ({"claims": {jobs[0]: 1}} if self._maybe(1, 4) else {})
-
-    def remove(self):
-        return {"jobs": self._jobs()}
-
-    wait = remove
 
     def prune(self):
         return {}
@@ -274,7 +296,7 @@ class RandomCalls:
         return claim
 
     def claim_job(self):
-        return {"token": next(self._tokens), "job": self._job("pending")}
+        return {"token": next(self._tokens), "job": self._job()}
 
     def settle(self):
         outcomes = []

@@ -25,7 +25,8 @@ EXAMPLES = os.environ.get("LEASEQUEUE_TEST_EXAMPLES")
 
 @st.composite
 def next_call(draw, calls, model):
-    return calls.next(draw, model)
+    # Hypothesis fills many examples up with its simplest choice, which is to cost no time.
+    return calls.next(draw, model) if draw(st.integers(0, 99)) else None
 
 
 class Machine(RuleBasedStateMachine):
@@ -37,7 +38,8 @@ class Machine(RuleBasedStateMachine):
     # dispatches or claims shows nothing.
     @rule(data=st.data())
     def step(self, data):
-        self.comparison.step(data.draw(next_call(self.calls, self.comparison.model)))
+        if call := data.draw(next_call(self.calls, self.comparison.model)):
+            self.comparison.step(call)
 
 
 @pytest.mark.timeout(1800)  # shrinking a failure takes minutes
