@@ -11,10 +11,11 @@ from hypothesis import strategies as st
 
 from tests.model.reference import UNFINISHED, call
 
-FEATURES = [
-    *("dedup", "concurrency", "supersedes", "rate", "after", "groups"),
-    *("delay", "expires", "queues", "tasks", "details"),
-]
+# Each with the percentage of examples that use it.
+FEATURES = {
+    "dedup": 60, "after": 45, "groups": 35, "concurrency": 35, "supersedes": 25, "rate": 25,
+    "delay": 30, "expires": 30, "queues": 30, "tasks": 30, "details": 25,
+}  # fmt: skip
 # No duration is whole minutes, so it never ends exactly at a call: see comparison.TICK.
 DURATIONS = [150, 930, 3630]
 QUEUES = ["default", "other", "capped", "metered"]
@@ -22,7 +23,7 @@ QUEUES = ["default", "other", "capped", "metered"]
 CALLERS = {
     "dispatch": 12, "dispatch_many": 3, "chain": 2, "atomic": 12, "sleep": 4,
     "cancel": 4, "retry": 6, "change": 4, "force_release": 2, "run_now": 1, "remove": 2,
-    "prune": 2, "pause": 1, "resume": 2, "wait": 1, "why": 1,
+    "prune": 2, "pause": 1, "resume": 10, "wait": 1, "why": 1,
     "job_cancel": 1, "job_retry": 1, "job_wait": 1,
 }  # fmt: skip
 WORKERS = {
@@ -85,8 +86,8 @@ class RandomCalls:
         model = self._model
         if verb in ("dispatch", "dispatch_many", "chain"):
             return verb != "chain" or "after" in self.features
-        if verb in ("pause", "resume"):
-            return "queues" in self.features
+        if verb == "resume":
+            return bool(model.paused)
         if verb == "atomic":
             return True
         if verb == "predecessors":
@@ -131,7 +132,10 @@ class RandomCalls:
         return self._model.now + self._one_of([*DURATIONS, -150])
 
     def _run(self):
-        return self._one_of(list(self._model.runs))
+        """Return a run, mostly one that has its lease."""
+        runs = list(self._model.runs)
+        leased = [run for run in runs if self._model._leased(run)]
+        return self._one_of(leased if leased and self._maybe(3, 4) else runs)
 
     def _token(self):
         return self._model.runs[self._run()]
@@ -223,7 +227,10 @@ class RandomCalls:
 
     def chain(self):
         sizes = self._one_of([[1, 1], [1, 1, 1], [2, 1], [1, 2, 1]])
-        return {"stages": [[self.dispatch() for _ in range(size)] for size in sizes]}
+        stages = [[self.dispatch() for _ in range(size)] for size in sizes]
+        for spec in (spec for stage in stages[1:] for spec in stage):
+            spec.pop("after_group", None)  # a follower can't have it
+        return {"stages": stages}
 
     # --- Other verbs of callers
 
@@ -269,10 +276,10 @@ class RandomCalls:
         return {}
 
     def pause(self):
-        return {"queue": self._queue()}
+        return {"queue": self._one_of([job.queue for job in self._model.jobs.values()])}
 
     def resume(self):
-        return {"queue": self._one_of(sorted(self._model.paused) or ["default"])}
+        return {"queue": self._one_of([*sorted(self._model.paused), "default"])}
 
     def job_cancel(self):
         return {"job": self._job()}

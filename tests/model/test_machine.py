@@ -1,14 +1,13 @@
 """Make random calls to the reference model and to the real queue, and compare after each.
 
-The usual run is short and always makes the same calls. LEASEQUEUE_TEST_EXAMPLES asks for another
-number of examples, with a new seed each time. A failure prints its calls: add them to
-test_examples.py.
+Each seed is one example. The usual run has the same few seeds every time. Set
+LEASEQUEUE_TEST_SEEDS to choose others, such as "500-900". A failure prints its shrunk calls: add
+them to test_examples.py.
 """
 
 import os
 
-import pytest
-from hypothesis import HealthCheck, settings
+import hypothesis
 from hypothesis import strategies as st
 from hypothesis.stateful import (
     RuleBasedStateMachine,
@@ -20,17 +19,37 @@ from hypothesis.stateful import (
 from tests.model.comparison import Comparison
 from tests.model.random_calls import FEATURES, RandomCalls
 
-EXAMPLES = os.environ.get("LEASEQUEUE_TEST_EXAMPLES")
+FIRST, LAST = map(int, os.environ.get("LEASEQUEUE_TEST_SEEDS", "1-40").split("-"))
+SETTINGS = hypothesis.settings(
+    # The empty example, and one more. Further ones would mostly be mutations of that one, which
+    # repeat its calls and find less than a new seed does.
+    max_examples=2,
+    stateful_step_count=40,
+    database=None,
+    deadline=None,
+    derandomize=False,
+    report_multiple_bugs=False,
+    suppress_health_check=list(hypothesis.HealthCheck),
+)
+
+
+@st.composite
+def some_features(draw):
+    return [
+        name
+        for name, share in FEATURES.items()
+        if draw(st.integers(1, 100)) > 100 - share
+    ]
 
 
 @st.composite
 def next_call(draw, calls, model):
-    # Hypothesis fills many examples up with its simplest choice, which is to cost no time.
+    # The simplest choice is no call, so that shrinking can drop any step.
     return calls.next(draw, model) if draw(st.integers(0, 99)) else None
 
 
 class Machine(RuleBasedStateMachine):
-    @initialize(features=st.sets(st.sampled_from(FEATURES), min_size=2, max_size=6))
+    @initialize(features=some_features())
     def empty_queue(self, features):
         self.comparison, self.calls = Comparison(), RandomCalls(features)
 
@@ -42,17 +61,7 @@ class Machine(RuleBasedStateMachine):
             self.comparison.step(call)
 
 
-@pytest.mark.timeout(1800)  # shrinking a failure takes minutes
 def test_the_queue_behaves_as_the_model():
-    run_state_machine_as_test(
-        Machine,
-        settings=settings(
-            max_examples=int(EXAMPLES or 60),
-            stateful_step_count=40,
-            derandomize=EXAMPLES is None,
-            database=None,
-            deadline=None,
-            report_multiple_bugs=False,
-            suppress_health_check=list(HealthCheck),
-        ),
-    )
+    for seed in range(FIRST, LAST + 1):
+        print(f"Seed {seed}")
+        run_state_machine_as_test(hypothesis.seed(seed)(Machine), settings=SETTINGS)
