@@ -168,6 +168,10 @@ COMMANDS = _files(
     "supervisor",
 )
 ADMIN = "tests/admin"
+# The comparison with the reference model: on SQLite and PostgreSQL, and in the whole matrix on
+# every database. Its fixed examples are quick enough for MariaDB too.
+MODEL = "tests/model"
+MODEL_EXAMPLES = _files("model", "examples")
 # What differs between Djangos but meets no more of a database than a row that is stored and
 # read: commands, and Django's own tasks.
 PER_DJANGO = _files(
@@ -198,6 +202,7 @@ PARTS = [
     "projects",
     "races",
     "units",
+    "model",
     "admin",
     "chosen",
 ]
@@ -209,8 +214,12 @@ FOR_SPEED = {
     "PYTHONPYCACHEPREFIX": str(bootstrap.FOLDER / "bytecode"),
     "PYTHONMALLOC": "pymalloc",
 }
-# For the whole matrix: more jobs for many workers, more rounds of storms.
-FOR_DEPTH = {"LEASEQUEUE_TEST_JOBS": "10000", "LEASEQUEUE_TEST_ROUNDS": "3"}
+# For the whole matrix: more jobs for many workers, more rounds of storms, more random calls.
+FOR_DEPTH = {
+    "LEASEQUEUE_TEST_JOBS": "10000",
+    "LEASEQUEUE_TEST_ROUNDS": "3",
+    "LEASEQUEUE_TEST_SEEDS": "1-300",
+}
 
 
 def usual(database, *, is_matrix=False):
@@ -220,10 +229,11 @@ def usual(database, *, is_matrix=False):
             "kills": _without([KILLS], BENCHMARKS, *STOPS, *PROJECTS),
             "stops": STOPS,
             "others": _without(
-                ["tests"], RACES, KILLS, BROWSER, ADMIN, *COMMANDS, "tests/unit"
+                ["tests"], RACES, KILLS, BROWSER, ADMIN, MODEL, *COMMANDS, "tests/unit"
             ),
             "commands": COMMANDS,
             "admin": [ADMIN],
+            "model": [MODEL],
             "races": [RACES],
             "browser": [BROWSER],
             "projects": PROJECTS,
@@ -239,6 +249,10 @@ def usual(database, *, is_matrix=False):
     parts = {"races": races, "statements": [*STATEMENTS, *PER_DATABASE]}
     if kind_of(database) == "postgres":
         parts["statements"] += ON_POSTGRES
+        if not is_matrix:
+            parts["model"] = [MODEL]
+    if kind_of(database) == "mariadb":
+        parts["statements"] += MODEL_EXAMPLES
     if kind_of(database) == "mysql" and not is_matrix:
         parts["statements"] = ON_MYSQL
     if kind_of(database) != "mariadb":
@@ -260,14 +274,16 @@ def whole(database, *, is_newest, is_oldest):
         if not is_newest:
             return {"statements": STATEMENTS} if is_oldest else {}
         elsewhere = [] if kind_of(database) == "postgres" else ABOUT_PROCESSES
-        others = _without(["tests"], RACES, KILLS, BROWSER, "tests/unit", *elsewhere)
+        others = _without(
+            ["tests"], RACES, KILLS, BROWSER, MODEL, "tests/unit", *elsewhere
+        )
         kills = _without([KILLS], *elsewhere)
-        return {"kills": kills, "races": [RACES], "others": others}
+        return {"kills": kills, "races": [RACES], "others": others, "model": [MODEL]}
     if is_newest:
         return {**usual(database), "kills": _without([KILLS], *STOPS, *PROJECTS)}
     if is_oldest:
-        others = _without(["tests"], RACES, KILLS, BROWSER, *OWN_FILES)
-        return {"kills": PER_PYTHON, "others": others}
+        others = _without(["tests"], RACES, KILLS, BROWSER, MODEL, *OWN_FILES)
+        return {"kills": PER_PYTHON, "others": others, "model": MODEL_EXAMPLES}
     return {
         "units": _without(["tests/unit"], *OWN_FILES),
         "statements": [*STATEMENTS, *PER_DJANGO],

@@ -30,7 +30,9 @@ WORKERS = {
     "claim": 22, "claim_job": 3, "settle": 18, "release": 3, "renew": 2, "progress": 1,
     "record_step": 4, "predecessors": 10, "cancel_requested": 1,
 }  # fmt: skip
-IN_TRANSACTION = CALLERS | {"atomic": 4, "cancel": 14, "force_release": 10, "prune": 0}
+IN_TRANSACTION = CALLERS | {
+    "dispatch": 20, "dispatch_many": 5, "cancel": 18, "force_release": 8, "atomic": 5, "prune": 0,
+}  # fmt: skip
 # The status of the jobs that a verb is for. Without such a job, the verb is drawn less often.
 STATUSES = {
     "cancel": UNFINISHED,
@@ -109,7 +111,7 @@ class RandomCalls:
 
     def _job(self):
         """Return the name of a job, mostly of one that the verb is for."""
-        if self._focus is not None and self._maybe(3, 4):
+        if self._focus is not None and self._maybe(5, 6):
             return self._focus
         statuses = STATUSES.get(self._verb, ())
         suited = [
@@ -172,8 +174,12 @@ class RandomCalls:
         if self._uses("details", 1, 4):
             spec |= {"max_attempts": 3, "meta": {"a": spec["arg"]}, "timeout": 30}
         holder = self._added and self._model.jobs.get(self._job())
-        if holder and holder.dedup_id and self._maybe():
-            dedup = spec.get("dedup", {}) | {"id": holder.dedup_id}
+        if holder and holder.dedup_id and self._maybe(3 if self._focus else 2, 4):
+            dedup = self._dedup() | {"id": holder.dedup_id}
+            if holder.status == "running" and self._maybe():
+                dedup["rerun"] = True
+            if holder.dedup_ttl and self._maybe():
+                dedup |= {"ttl": holder.dedup_ttl, "extend": True}
             spec |= {"task": holder.task, "queue": holder.queue, "dedup": dedup}
         return spec | self._limits() | self._dependencies(earlier)
 
