@@ -1,7 +1,10 @@
 """docs/coming_from.md: this package's half of each pair does what the other half did."""
 
 import re
+import sys
 from datetime import timedelta
+from textwrap import dedent
+from types import SimpleNamespace
 
 import pytest
 from django.conf import settings
@@ -9,6 +12,7 @@ from django.conf import settings
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import run_jobs
 from tests import documents
+from tests.job_rows import temporary_task
 from tests.processes import ROOT
 
 pytestmark = [
@@ -59,6 +63,27 @@ def test_two_invoices(after, title):
     assert {first.job.max_attempts, second.job.max_attempts} == {4}
     assert second.job.queue == "mail"
     assert second.job.run_at - second.job.created_at == timedelta(minutes=1)
+
+
+def test_the_celery_task_that_forwards_messages(monkeypatch):
+    blocks = re.findall(r"^    ```python\n(.*?)^    ```$", TEXT, re.M | re.S)
+    module, setting = map(dedent, blocks)
+    exec(setting, found := {})
+    [imported] = found["CELERY_IMPORTS"]
+    assert module.startswith(f"# {imported.replace('.', '/')}.py\n")
+
+    celery = SimpleNamespace(shared_task=lambda **options: lambda function: function)
+    monkeypatch.setitem(sys.modules, "celery", celery)
+    welcomed = []
+    with temporary_task(lambda pk: welcomed.append(pk), name="welcome") as welcome:
+        shop = SimpleNamespace(tasks=SimpleNamespace(send_welcome=welcome))
+        monkeypatch.setitem(sys.modules, "shop", shop)
+        exec(module, found)
+        for message_id, user_id in [("a", 1), ("a", 1), ("b", 1), ("c", 2)]:
+            bound = SimpleNamespace(request=SimpleNamespace(id=message_id))
+            found["old_send_welcome"](bound, user_id)
+            run_jobs()
+    assert welcomed == [1, 1, 2]
 
 
 def test_a_retry(after):

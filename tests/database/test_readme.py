@@ -57,6 +57,7 @@ def test_what_is_dispatched(names):
     assert prices.run_at > prices.created_at
     assert welcome.queue == "mail" and welcome.max_attempts == 5
     assert welcome.args == [names["user"].pk]
+    assert welcome.dedup_id == f"welcome:{names['user'].pk}"
     assert delayed.priority == 20 and delayed.run_at > delayed.created_at
     assert new_year.run_at == names["new_year"]
     assert (first.queue, slow.queue) == ("reports", "slow")
