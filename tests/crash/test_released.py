@@ -55,16 +55,21 @@ def database(tmp_path):
 
 
 @pytest.fixture(scope="module")
-def unpacked(tmp_path_factory):
-    """The old version in a folder: from the archive, each process would compile it again."""
+def unpacked(request, tmp_path_factory):
+    """The old version in a folder: from the archive, each process would compile it again.
+
+    It is 0.1.0, unless the test names another release as an indirect parameter.
+    """
     folder = tmp_path_factory.mktemp("released")
-    shutil.unpack_archive(OLD, folder)
+    release = getattr(request, "param", OLD.stem)
+    shutil.unpack_archive(OLD.with_stem(release), folder)
     return folder
 
 
 @pytest.fixture
 def start(tmp_path, database, unpacked):
     """Start `manage.py` with arguments, or a script, with a version of the package."""
+    processes = []
 
     def start(version, *arguments, script=None):
         if script is not None:
@@ -79,7 +84,7 @@ def start(tmp_path, database, unpacked):
             arguments = ["-m", "django", *arguments]
         places = [str(unpacked)] if version == "old" else []
         names = dict.fromkeys(("default", "other"), database)
-        return subprocess.Popen(
+        process = subprocess.Popen(
             [sys.executable, *arguments],
             cwd=tmp_path,
             env={
@@ -93,8 +98,14 @@ def start(tmp_path, database, unpacked):
             stderr=subprocess.STDOUT,
             text=True,
         )
+        processes.append(process)
+        return process
 
-    return start
+    yield start
+    for process in processes:
+        if process.poll() is None:  # the test has failed
+            process.kill()
+            process.communicate()
 
 
 def finished(process):
@@ -131,6 +142,56 @@ def test_old_rows_are_whole_and_old_workers_go_on(
     wanted = {f"{kind}-{n}" for kind in ("job", "key") for n in range(100)}
     assert Counter(word for word, _ in runs) == Counter({*wanted, "ended", "grouped"})
     assert {version for _, version in runs} == {"old", "new"}, outputs
+
+
+FILL_WORKFLOWS = """
+from tests.released import workflows
+call_command("migrate", verbosity=0)
+workflows.fill(path)
+"""
+OPEN_WORKFLOWS = """
+from tests.released import workflows
+call_command("migrate", verbosity=0)
+workflows.check_rows(path)
+workflows.dispatch_more(path, "new")
+"""
+# A draining worker fires no schedules, so the script does.
+WORK = """
+from tests.released import workflows
+if %r == "old":
+    workflows.dispatch_more(path, "old")
+workflows.fire_schedules()
+call_command("runjobs", "--drain", "--in-process", "--threads=2")
+"""
+
+
+@pytest.mark.parametrize("unpacked", ["0.2.0.dev0"], indirect=True)
+def test_workflows_limits_and_schedules_go_on_in_both_versions(
+    start, announcement, monkeypatch, tmp_path
+):
+    finished(start("old", script=FILL_WORKFLOWS))
+    finished(start("new", script=OPEN_WORKFLOWS))
+    monkeypatch.setenv("LEASEQUEUE_TEST_ANNOUNCEMENT", announcement.path)
+    workers = [start(version, script=WORK % version) for version in ("old", "new")]
+    # No job ends until both run one.
+    processes = set()
+    while len(processes) < len(workers):
+        processes.add(announcement.wait())
+    announcement.release(1000)
+    for worker in workers:
+        finished(worker)
+    runs = [line.split() for line in (tmp_path / "log").read_text().splitlines()]
+    assert {version for _, version in runs} == {"old", "new"}
+    # Each once. Not among them: expired, cancelled and paused work, and starts above the rate.
+    assert sorted(word for word, _ in runs) == sorted(
+        [
+            *("ended", "member", "rated-0", "rated-1", "later", "fresh", "tick"),
+            "after:ended+later",
+            "after:member+after:ended+later",
+            *("new", "after:ended+new", "old", "after:new+old"),
+            *(f"key-{n}" for n in range(20)),
+        ]
+    )
 
 
 CANCEL = """

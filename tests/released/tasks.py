@@ -17,6 +17,12 @@ def note(path, word):
     return word
 
 
+@task(takes_context=True)
+def follow(context, path):
+    """Note the results of the job's predecessors. Not for 0.1.0."""
+    return note(path, "after:" + "+".join(context.results()))
+
+
 @task(max_attempts=2, backoff=Fixed(0.001))
 def fail(word):
     raise ValueError(word)

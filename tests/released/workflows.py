@@ -1,0 +1,79 @@
+"""Followers, rates, expiries and schedules, as 0.2.0.dev0 and this version both have them."""
+
+import json
+from datetime import timedelta
+from pathlib import Path
+
+from django.apps import apps
+from django.core.management import call_command
+from django.db.models import F, QuerySet
+
+from django_leasequeue import Group, Rate, every
+from django_leasequeue.db import DatabaseNow
+from django_leasequeue.jobs import scheduled
+from django_leasequeue.models import Job, Schedule
+from tests.released.tasks import follow, note
+
+RATE = Rate("api", 2, per=3600)
+
+
+def fill(path):
+    """Leave finished and waiting work of each kind, and save all rows beside the log."""
+    ended = note.using(dedup="ended").dispatch(path, "ended").job
+    note.using(group="import").dispatch(path, "member")
+    for number in range(3):
+        note.using(rate=RATE).dispatch(path, f"rated-{number}")
+    call_command("runjobs", "--drain", "--in-process")
+
+    later = note.dispatch(path, "later").job
+    second = follow.using(after=[ended, later]).dispatch(path).job
+    follow.using(after=[Group("import"), second]).dispatch(path)
+    note.using(expires=3600).dispatch(path, "fresh")
+    expired = note.using(expires=0.001).dispatch(path, "expired").job
+    follow.using(after=expired).dispatch(path)
+    for number in range(20):
+        keys = ["tenant", "exports"][: 1 + number % 2]
+        note.using(concurrency=keys).dispatch(path, f"key-{number}")
+    for name in ("tick", "paused"):
+        Schedule.objects.put(name, note, every(hours=1), [path, name])
+    earlier = F("created_at") - timedelta(minutes=90)
+    Schedule.objects.update(created_at=earlier, since=earlier, next_tick=DatabaseNow())
+    Schedule.objects.filter(name="paused").pause(by="ann")
+    Path(f"{path}.json").write_text(json.dumps(all_rows()))
+
+
+def all_rows():
+    """Return the rows of all the queue's tables as JSON values, by model."""
+    rows = {
+        model.__name__: list(QuerySet(model).order_by("pk").values())
+        for model in apps.get_app_config("leasequeue").get_models()
+    }
+    return json.loads(json.dumps(rows, default=str))
+
+
+def check_rows(path):
+    """Check that the migrations have kept every value that fill() saved."""
+    before, after = json.loads(Path(f"{path}.json").read_text()), all_rows()
+    for model in ("Dependency", "Expiry", "Schedule", "WaitingJob", "WaitingLine"):
+        assert before[model], model
+    for model, rows in before.items():
+        for old, new in zip(rows, after[model], strict=True):
+            assert old.items() <= new.items(), (old, new)
+    for job in Job.objects.all():
+        assert job.nonce is None and job.timeline() and job.why(), job.pk
+
+
+def dispatch_more(path, version):
+    """Dispatch jobs that meet those of the other version."""
+    theirs = Job.objects.get(dedup_id="ended" if version == "new" else "new")
+    own = note.using(dedup=version, group=version).dispatch(path, version).job
+    follow.using(after=[theirs, Group(version)]).dispatch(path)
+    assert note.using(dedup=version).dispatch(path, "duplicate").job == own
+    note.using(rate=RATE).dispatch(path, "above-the-rate")
+    if version == "old":
+        assert note.using(dedup="new").dispatch(path, "duplicate").job == theirs
+
+
+def fire_schedules():
+    for pk in Schedule.objects.values_list("pk", flat=True):
+        scheduled.make_due_jobs(QuerySet(Schedule), QuerySet(Job), pk)
