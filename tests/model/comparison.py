@@ -29,6 +29,7 @@ class Comparison:
             self.compare()
             self.apply(call("sleep", seconds=TICK))
         except Exception as error:
+            error.calls = self.calls
             error.add_note("\n".join(["The calls:", *(f"{c}," for c in self.calls)]))
             raise
         return answer

@@ -198,7 +198,7 @@ class Driver:
             options["dedup"] = Dedup(**options["dedup"])
         if "after" in options:
             options["after"] = [followed(one) for one in options["after"]]
-        if "concurrency" in options:
+        if "concurrency" in options or supersedes:
             options["concurrency"] = [
                 Concurrency(key, limit=limit, supersedes=supersedes and not index)
                 for index, (key, limit) in enumerate(options["concurrency"])

@@ -18,6 +18,7 @@ from hypothesis.stateful import (
 
 from tests.model.comparison import Comparison
 from tests.model.random_calls import FEATURES, RandomCalls
+from tests.model.shrinking import shrink
 
 FIRST, LAST = map(int, os.environ.get("LEASEQUEUE_TEST_SEEDS", "1-40").split("-"))
 SETTINGS = hypothesis.settings(
@@ -28,7 +29,7 @@ SETTINGS = hypothesis.settings(
     database=None,
     deadline=None,
     derandomize=False,
-    report_multiple_bugs=False,
+    phases=[hypothesis.Phase.generate],  # see shrinking.py
     suppress_health_check=list(hypothesis.HealthCheck),
 )
 
@@ -44,7 +45,7 @@ def some_features(draw):
 
 @st.composite
 def next_call(draw, calls, model):
-    # The simplest choice is no call, so that shrinking can drop any step.
+    # The simplest choice is no call, so that the first example of each seed is empty.
     return calls.next(draw, model) if draw(st.integers(0, 99)) else None
 
 
@@ -63,5 +64,8 @@ class Machine(RuleBasedStateMachine):
 
 def test_the_queue_behaves_as_the_model():
     for seed in range(FIRST, LAST + 1):
-        print(f"Seed {seed}")
-        run_state_machine_as_test(hypothesis.seed(seed)(Machine), settings=SETTINGS)
+        try:
+            run_state_machine_as_test(hypothesis.seed(seed)(Machine), settings=SETTINGS)
+        except Exception as error:
+            print(f"Seed {seed} failed.")
+            raise shrink(getattr(error, "calls", [])) or error from None
