@@ -18,15 +18,16 @@ def shrink(calls, seconds=120):
     Returns None if the calls don't fail again.
     """
     deadline, error = clock.now() + seconds, _failure(calls)
-    # After a success, go on with the candidate at the same position.
-    position = failed_in_a_row = 0
-    candidates = list(_smaller(calls))
-    while error and failed_in_a_row < len(candidates) and clock.now() < deadline:
-        candidate = candidates[position % len(candidates)]
-        if (found := _failure(candidate)) and _kind(found) == _kind(error):
-            error, candidates, failed_in_a_row = found, list(_smaller(candidate)), 0
-        else:
-            position, failed_in_a_row = position + 1, failed_in_a_row + 1
+    for variants in (_fewer, _smaller) if error else ():
+        candidates = list(variants(error.calls))
+        # After a success, the search goes on at the same position among the new candidates.
+        position = misses = 0
+        while misses < len(candidates) and clock.now() < deadline:
+            found = _failure(candidates[position % len(candidates)])
+            if found and _kind(found) == _kind(error):
+                error, candidates, misses = found, list(variants(found.calls)), 0
+            else:
+                position, misses = position + 1, misses + 1
     return error
 
 
@@ -45,6 +46,14 @@ def _kind(error):
     return type(error), "ValueError" in str(error)
 
 
+def _fewer(calls):
+    """Yield the calls with one of them left out or unpacked, from the last to the first."""
+    for index in reversed(range(len(calls))):
+        for items in ([], *_unpacked(calls[index])):
+            if len(calls) > 1 or items:
+                yield calls[:index] + items + calls[index + 1 :]
+
+
 def _smaller(value):
     """Yield copies of the value with one part left out or simplified."""
     if isinstance(value, Call):
@@ -55,11 +64,11 @@ def _smaller(value):
         for key in value:
             yield from ({**value, key: one} for one in _smaller(value[key]))
     elif isinstance(value, list):
-        for index in reversed(range(len(value))) if len(value) > 1 else ():
-            yield value[:index] + value[index + 1 :]
+        yield from _fewer(value)
         for index, item in enumerate(value):
-            for items in (*_unpacked(item), *([one] for one in _smaller(item))):
-                yield value[:index] + items + value[index + 1 :]
+            yield from (
+                [*value[:index], one, *value[index + 1 :]] for one in _smaller(item)
+            )
 
 
 def _unpacked(item):
