@@ -10,10 +10,11 @@ from typing import Any
 
 from asgiref.sync import sync_to_async
 from django.db import transaction
-from django.db.models import QuerySet
+from django.db.models import BooleanField, ExpressionWrapper, QuerySet
 
 from django_leasequeue import clock, db
 from django_leasequeue.clock import Duration, seconds
+from django_leasequeue.dedup import expired
 from django_leasequeue.exceptions import (
     JobFailed,
     JobGone,
@@ -21,7 +22,8 @@ from django_leasequeue.exceptions import (
     WaitInTransaction,
     WaitTimeout,
 )
-from django_leasequeue.jobs import changes
+from django_leasequeue.jobs import changes, expiry
+from django_leasequeue.jobs.identity import same_job
 from django_leasequeue.states import FINAL, Status
 
 # The pause between two looks, in seconds: a tenth of the wait so far, within these bounds. So the
@@ -91,8 +93,8 @@ def has_ended(job: Any, rows: QuerySet[Any]) -> bool:
     """
 
     def look() -> bool:
-        status = list(rows.filter(pk=job.pk).values_list("status", flat=True))
-        if status and status[0] not in FINAL:
+        own = rows.filter(same_job(job))
+        if _any_unfinished(own, own, rows):
             return False
         read(job, rows)
         # It may just have been retried.
@@ -103,13 +105,31 @@ def has_ended(job: Any, rows: QuerySet[Any]) -> bool:
 
 def have_ended(jobs: QuerySet[Any], rows: QuerySet[Any]) -> bool:
     """Whether none of these jobs is pending or runs. `jobs`: a queryset, which is run again."""
-    if jobs.query.is_sliced:
-        found = jobs.values_list("pk", "status")
-        return _seen(lambda: all(status in FINAL for _, status in found.all()), rows)
-    unfinished = jobs.filter(status__in=[Status.PENDING, Status.RUNNING])
-    # From the newest on, since these mostly end last.
-    newest = unfinished.order_by("-pk").values_list("pk", flat=True)
-    return _seen(lambda: not list(newest[:1]), rows)
+    polled = jobs
+    if not jobs.query.is_sliced:
+        jobs = jobs.filter(status__in=[Status.PENDING, Status.RUNNING])
+        # From the newest on, since these mostly end last.
+        polled = jobs.order_by("-pk")[:1]
+    return _seen(lambda: not _any_unfinished(polled, jobs, rows), rows)
+
+
+def _any_unfinished(
+    polled: QuerySet[Any], jobs: QuerySet[Any], rows: QuerySet[Any]
+) -> bool:
+    """Whether any of the `polled` jobs is pending or running.
+
+    If one has expired, the expired ones among all `jobs` are cancelled first. Otherwise the wait
+    would last until a worker cancels them.
+    """
+    has_expired = ExpressionWrapper(expired(), BooleanField())
+    found = polled.values_list("pk", "status", has_expired)
+    flags = [flag for _, status, flag in found if status not in FINAL]
+    if not any(flags):
+        return bool(flags)
+    expiry.cancel_among(
+        rows, [pk for pk, flag in jobs.values_list("pk", has_expired) if flag]
+    )
+    return any(status not in FINAL for _, status, _ in found.all())
 
 
 def result_of(job: Any) -> Any:

@@ -5,6 +5,7 @@ a job follows), Slots (who has the slots of a concurrency key) and Step (what a 
 """
 
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any, ClassVar
 
 from asgiref.sync import sync_to_async
@@ -26,8 +27,9 @@ from django_leasequeue.fields import (
 from django_leasequeue.history import Event
 from django_leasequeue.jobs.causes import Cause
 from django_leasequeue.jobs.changes import LONGEST_STEP
+from django_leasequeue.jobs.identity import same_job
 from django_leasequeue.jobs.wait import result_of, timeout_error, wait_for
-from django_leasequeue.managers import JobManager, alters_data
+from django_leasequeue.managers import JobManager, JobQuerySet, alters_data
 from django_leasequeue.states import AWAITS_SLOT, FINAL, GROUP_WAITS, Status
 from django_leasequeue.tasks.job_spec import LONGEST_GROUP, LONGEST_ORIGIN
 from django_leasequeue.tasks.options import LONGEST_NAME
@@ -287,7 +289,7 @@ class Job(models.Model):
         """The group that must finish before this job starts, or None."""
         if self.blocked not in GROUP_WAITS:
             return None
-        rows = self._rows().filter(pk=self.pk)
+        rows = self._rows().filter(same_job(self))
         return rows.values_list("group_wait__group", flat=True).first()
 
     @alters_data
@@ -297,10 +299,8 @@ class Job(models.Model):
         Returns False if the job had already finished or its row is locked or gone, otherwise
         True. Refreshes the instance if the row still exists.
         """
-        rows = self._rows()
-        done = type(self).objects.using(rows.db).filter(pk=self.pk).cancel()
-        if self.pk not in done.gone and rows.filter(pk=self.pk).exists():
-            self.refresh_from_db(using=rows.db)
+        done = self._as_queryset().cancel()
+        self._refresh_unless_gone()
         return self.pk in done.cancelled | done.requested
 
     @alters_data
@@ -312,12 +312,11 @@ class Job(models.Model):
     def retry(self) -> None:
         """Run the finished job again, in a new round: see `Job.objects.filter(...).retry()`.
 
-        Raises RetryRefused, which says what prevents it.
+        Raises RetryRefused, which says what prevents it. Refreshes the instance, unless a worker
+        has already run and removed the job.
         """
-        rows = self._rows()
-        done = type(self).objects.using(rows.db).filter(pk=self.pk).retry()
-        done.check(self.pk)
-        self.refresh_from_db(using=rows.db)
+        self._as_queryset().retry().check(self.pk)
+        self._refresh_unless_gone()
 
     @alters_data
     async def aretry(self) -> None:
@@ -368,7 +367,7 @@ class Job(models.Model):
         Reads the current row, not this instance, and returns no events if the row is gone. Runs
         at most two queries and takes no lock. See docs/troubleshooting.md.
         """
-        return history.read(self._rows(), self.pk)
+        return history.read(self._rows().filter(same_job(self)), self.pk)
 
     async def atimeline(self) -> list[Event]:
         """See timeline()."""
@@ -383,8 +382,19 @@ class Job(models.Model):
         """Reload the instance, by default from the database that jobs are written to.
 
         This avoids a lagging replica. A new job also loads its database-computed columns here.
+        Raises DoesNotExist if the row is gone, even if another job has got its id.
         """
-        super().refresh_from_db(using or self._rows().db, fields, from_queryset)
+        if from_queryset is None:
+            from_queryset = type(self)._base_manager.all()
+        own = from_queryset.filter(same_job(self))
+        super().refresh_from_db(using or self._rows().db, fields, own)
+
+    def _refresh_unless_gone(self) -> None:
+        with suppress(self.DoesNotExist):
+            self.refresh_from_db()
+
+    def _as_queryset(self) -> JobQuerySet:
+        return type(self).objects.using(self._rows().db).filter(same_job(self))
 
     def _rows(self) -> models.QuerySet["Job"]:
         """Return the table's rows where they are written: a replica may be late."""
