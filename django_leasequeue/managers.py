@@ -33,6 +33,7 @@ from django_leasequeue.jobs.dispatch import dispatched, is_plain
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.remove import RemoveResult
 from django_leasequeue.jobs.retry import RetryResult, RunNowResult
+from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.jobs.settle import SettleResult
 from django_leasequeue.jobs.wait import Wait, have_ended
 from django_leasequeue.outcomes import Outcome
@@ -245,7 +246,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         """Store many jobs in one transaction: all of them, or none if anything is raised.
 
         `specs`: JobSpec objects, as created by `task.spec(...)`. Returns one Dispatch per spec,
-        in order. Raises what dispatch() raises, naming the spec, before anything is written.
+        in order, as if they were dispatched one by one. Raises what dispatch() raises.
         """
         listed, batch = prepare_batch(specs)
         rows = self._rows()
@@ -282,8 +283,8 @@ class JobQuerySet(VerbQuerySet["Job"]):
         Returns a CancelResult that lists which jobs were cancelled, asked to stop, locked by
         another transaction, or already finished. Available only on a queryset.
         """
-        rows, ids = self._chosen()
-        done = jobs.cancel.cancel(rows, ids)
+        selection = self._select()
+        rows, done = selection.rows, jobs.cancel.cancel(selection)
         log_changes(rows.db, cancelled=done.cancelled, cancel_requested=done.requested)
         if done.cancelled:
             groups.start_on_commit(rows, ended=done.cancelled)
@@ -300,13 +301,15 @@ class JobQuerySet(VerbQuerySet["Job"]):
 
         Attempts, steps, result and progress are reset; errors are kept. A job is skipped if
         another job now holds its dedup id. Returns a RetryResult that lists the retried jobs,
-        and the skipped ones by reason. Available only on a queryset.
+        and the skipped ones by reason. Followers are retried with or after their predecessors,
+        and are skipped with them. Available only on a queryset.
 
         Commits in batches of at most 500 jobs. Inside the caller's transaction, all rows stay
         locked until it ends, and a rollback undoes the retry. A transient database error is
         raised if it lasts longer than 10 s.
         """
-        rows, ids = self._chosen_after_expiry()
+        selection = self._select_after_expiry()
+        rows, ids = selection.rows, selection.ids
         followers: set[int] = set()
         done = jobs.retry.retry(rows, ids, followers)
         log_changes(rows.db, retried=done.retried)
@@ -326,7 +329,8 @@ class JobQuerySet(VerbQuerySet["Job"]):
         Paused queues, concurrency limits and groups still apply. Returns a RunNowResult that
         lists the jobs made due, and the skipped ones by reason. Available only on a queryset.
         """
-        rows, ids = self._chosen_after_expiry()
+        selection = self._select_after_expiry()
+        rows, ids = selection.rows, selection.ids
         done = jobs.retry.run_now(rows, ids)
         log_changes(rows.db, made_due=done.made_due)
         return done
@@ -356,8 +360,8 @@ class JobQuerySet(VerbQuerySet["Job"]):
         skipped if another job holds its dedup id in the new `queue`.
 
         Returns a ChangeResult that lists the changed jobs, and the skipped ones by reason.
-        Raises the same errors as dispatch(), before anything is written. Available only on a
-        queryset.
+        Raises the same errors as dispatch(), before anything is written: also ValueError if a job
+        would expire before it is due. Available only on a queryset.
         """
         wanted = jobs.change.Wanted(
             priority=priority,
@@ -368,9 +372,9 @@ class JobQuerySet(VerbQuerySet["Job"]):
             kwargs=kwargs,
             max_attempts=max_attempts,
         )
-        rows, ids = self._chosen_after_expiry()
-        done = jobs.change.change(rows, ids, wanted)
-        log_changes(rows.db, changed=done.changed)
+        selection = self._select_after_expiry()
+        done = jobs.change.change(selection, wanted)
+        log_changes(selection.rows.db, changed=done.changed)
         return done
 
     @queryset_only
@@ -395,8 +399,8 @@ class JobQuerySet(VerbQuerySet["Job"]):
         Returns a ReleaseResult that lists the released jobs, those cancelled because of an
         earlier request, and the skipped ones by reason. Available only on a queryset.
         """
-        rows, ids = self._chosen()
-        done = lease.force_release(rows, ids, claims)
+        selection = self._select()
+        rows, done = selection.rows, lease.force_release(selection, claims)
         log_changes(rows.db, released=done.released, cancelled=done.cancelled)
         if done.cancelled:
             groups.start_on_commit(rows, ended=done.cancelled)
@@ -418,7 +422,8 @@ class JobQuerySet(VerbQuerySet["Job"]):
         RemoveResult that lists the removed jobs, and the skipped ones by reason. Available only
         on a queryset.
         """
-        rows, ids = self._chosen()
+        selection = self._select()
+        rows, ids = selection.rows, selection.ids
         done = jobs.remove.remove(rows, ids)
         if done.removed:
             groups.start_on_commit(rows, ended=done.removed)
@@ -646,18 +651,15 @@ class JobQuerySet(VerbQuerySet["Job"]):
             raise WaitTimeout(f"{left} of {sum(numbers.values())} jobs", wait.timeout)
         return numbers
 
-    def _chosen(self) -> tuple[models.QuerySet["Job"], list[int]]:
+    def _select(self) -> Selection:
         self._refuse_combined()
-        return super()._chosen()
+        return Selection(self._everything(), self)
 
-    def _chosen_after_expiry(self) -> tuple[models.QuerySet["Job"], list[int]]:
-        """Return _chosen(), after cancelling expired jobs that no worker has cancelled yet."""
-        self._refuse_combined()
-        rows = self._everything()
-        mine = self if self.query.is_sliced else self.order_by()
-        found = dict(mine.using(rows.db).values_list("pk", "expires_at"))
-        expiry.cancel_among(rows, [pk for pk, at in found.items() if at is not None])
-        return rows, sorted(found)
+    def _select_after_expiry(self) -> Selection:
+        """Return _select(), after cancelling expired jobs that no worker has cancelled yet."""
+        selection = self._select()
+        expiry.cancel_among(selection.rows, selection.expiring)
+        return selection
 
     def _refuse_combined(self) -> None:
         if self.query.combinator:

@@ -115,7 +115,10 @@ from django_leasequeue.db.timestamps import (
 from django_leasequeue.db.transactions import (
     BoundedNow,
     bounded_transaction,
+    callback_name,
+    commit_callbacks,
     on_commit,
+    on_commit_before,
     takes_writes,
     waiting_at_most,
 )

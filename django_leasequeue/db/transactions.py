@@ -6,6 +6,7 @@
 import math
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from django.conf import settings
@@ -115,8 +116,45 @@ def on_commit(call: Callable[[], Any], *, using: str) -> bool:
     connection = transaction.get_connection(using)
     if not connection.in_atomic_block and not connection.get_autocommit():
         return False
-    transaction.on_commit(call, using=using, robust=True)
+
+    def callback() -> None:
+        call()
+
+    # Django 5.2 logs a callback that fails by this attribute, which a partial lacks.
+    callback.__qualname__ = callback_name(call)
+    transaction.on_commit(callback, using=using, robust=True)
     return True
+
+
+def callback_name(call: Callable[..., Any]) -> str:
+    """Return the name of a function, or of the function behind a partial."""
+    function = call.func if isinstance(call, partial) else call
+    return getattr(function, "__qualname__", repr(function))
+
+
+def commit_callbacks(using: str) -> list[Callable[[], Any]]:
+    """Return the on_commit() callbacks of the open atomic block, in order."""
+    return [
+        callback for _, callback, _ in transaction.get_connection(using).run_on_commit
+    ]
+
+
+def on_commit_before(
+    callback: Callable[[], Any], comes_later: Callable[[object], bool], *, using: str
+) -> None:
+    """Add a robust on_commit() callback before the first one for which `comes_later` is true.
+
+    For use in an atomic block. In a TestCase the callback is added last, since
+    captureOnCommitCallbacks() finds new callbacks by their position.
+    """
+    connection: Any = transaction.get_connection(using)
+    transaction.on_commit(callback, using=using, robust=True)
+    if getattr(connection.atomic_blocks[0], "_from_testcase", False):
+        return
+    callbacks = connection.run_on_commit
+    added = callbacks.pop()
+    later = (index for index, (_, one, _) in enumerate(callbacks) if comes_later(one))
+    callbacks.insert(next(later, len(callbacks)), added)
 
 
 # --- Whether the server has a transaction open, however it was begun

@@ -6,12 +6,14 @@ from functools import partial
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from django.db import Error, transaction
 from django.db.models import F, Q, QuerySet
 from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
 from django_leasequeue.concurrency import slots
 from django_leasequeue.fields import NOW, UTCDateTimeField
+from django_leasequeue.jobs import deferred
 from django_leasequeue.jobs.actions import RERUN_FOR, batches, in_batches
 from django_leasequeue.jobs.changes import (
     CANCEL_REQUESTED,
@@ -19,7 +21,11 @@ from django_leasequeue.jobs.changes import (
     cancelled,
     event_by_user,
 )
+from django_leasequeue.jobs.duplicates import NO_RERUN
+from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.states import Status
+
+_UNFINISHED = [Status.PENDING, Status.RUNNING]
 
 
 class CancelResult(NamedTuple):
@@ -38,26 +44,30 @@ class CancelResult(NamedTuple):
     gone: set[int]
 
 
-def cancel(rows: QuerySet[Any], ids: list[int]) -> CancelResult:
-    """Cancel the jobs of these ids and return what became of each.
+def cancel(selection: Selection) -> CancelResult:
+    """Cancel the selected jobs and return what became of each.
 
-    In the caller's transaction the request to a running job is written once it has
-    committed, so that a slow caller doesn't hold up the worker.
+    In the caller's transaction the request to a running job is a deferred write, so that a slow
+    caller doesn't hold up the worker.
     """
+    rows = selection.rows
     done = CancelResult(set(), set(), set(), set(), set())
-    in_batches(done, _cancel, rows, ids)
-    ask = partial(_request, rows, done.requested)
-    if not db.on_commit(ask, using=rows.db):
-        ask()
+    in_batches(done, partial(_cancel, selection), rows, selection.ids)
+    for some in batches(done.requested):
+        try:
+            deferred.defer(rows, partial(_request, rows), some)
+        except Error as error:
+            if not db.is_lock_wait(error, transaction.get_connection(rows.db)):
+                raise
+            done.requested.difference_update(some)
+            done.busy.update(some)
     return done
 
 
-def _cancel(rows: QuerySet[Any], ids: list[int]) -> CancelResult:
+def _cancel(selection: Selection, rows: QuerySet[Any], ids: list[int]) -> CancelResult:
     with db.write_transaction(rows):
-        pending = db.with_ids(rows, ids, status=Status.PENDING)
-        found = db.lock_available(
-            pending.order_by("pk").values_list("pk", "concurrency_key", NOW)
-        )
+        pending = db.with_ids(rows, ids, status=Status.PENDING).order_by("pk")
+        found = selection.lock(pending.values_list("pk", "concurrency_key", NOW))
         done = {pk for pk, *_ in found}
         if done:
             now = found[0][-1]
@@ -66,22 +76,22 @@ def _cancel(rows: QuerySet[Any], ids: list[int]) -> CancelResult:
     keys = Counter(key for _, key, _ in found if key is not None)
     slots.freed_on_commit(rows, keys)
     others = dict(rows.filter(pk__in=set(ids) - done).values_list("pk", "status"))
+    ended = {pk for pk, status in others.items() if status not in _UNFINISHED}
     running = {pk for pk, status in others.items() if status == Status.RUNNING}
-    busy = {pk for pk, status in others.items() if status == Status.PENDING}
-    ended = others.keys() - running - busy
+    running -= selection.no_longer_selected(running)
+    busy = others.keys() - running - ended
     return CancelResult(done, running, busy, ended, set(ids) - done - others.keys())
 
 
 def _request(rows: QuerySet[Any], ids: set[int]) -> None:
     """Ask the running jobs of these ids to end, and cancel those that are pending again."""
-    for some in batches(ids):
-        db.retry_transient(rows.db, RERUN_FOR, _ask, rows, some)
+    db.retry_transient(rows.db, RERUN_FOR, _ask, rows, sorted(ids))
 
 
 def _ask(rows: QuerySet[Any], ids: list[int]) -> None:
     # It waits for the lock: a job may be on its way back to pending, or from there into a
     # claim, and a read without a lock would miss it in between.
-    unfinished = Q(status__in=[Status.PENDING, Status.RUNNING])
+    unfinished = Q(status__in=_UNFINISHED)
     statuses = rows.values_list("pk", "status", "concurrency_key", NOW)
     keys: Counter[str] = Counter()
     with db.write_transaction(rows), db.bounded_transaction(rows.db, RERUN_FOR):
@@ -109,9 +119,7 @@ def _asked(now: datetime) -> dict[str, Any]:
     )
     return {
         "cancel_requested_at": since,
-        "rerun": False,
-        "next_args": None,
-        "next_kwargs": None,
+        **NO_RERUN,
         **event_by_user(CANCEL_REQUESTED, now),
     }
 

@@ -30,6 +30,7 @@ from django_leasequeue.exceptions import LeaseQueueError
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import changes, take_over
 from django_leasequeue.jobs.actions import RERUN_FOR, batches
+from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.jobs.take_over import Answer, Fate
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
@@ -53,7 +54,7 @@ _READ = (
     *("pk", "task", "queue", "priority", "run_at", "max_attempts"),
     *("dedup_id", "concurrency_key", "concurrency_limit", "blocked", "claims"),
     *("released_dedup_id", "dedup_hold", "dedup_ttl", "dedup_until"),
-    "limits",
+    *("limits", "expires_at", "started_at"),
 )
 
 
@@ -135,6 +136,28 @@ class Wanted:
                 if queue:
                     _check_move_on_sqlite(task, queue, timeout)
 
+    def check_expiries(self, rows: QuerySet[Any], ids: Iterable[int]) -> None:
+        """Raise ValueError if a pending job among these would expire before it is due."""
+        if self._delay is None and "run_at" not in self._columns:
+            return
+        columns = ("pk", "expires_at", "started_at", "now")
+        for some in batches(ids):
+            found = db.with_ids(
+                rows, some, status=Status.PENDING, expires_at__isnull=False
+            )
+            for job in found.annotate(now=NOW).values_list(*columns, named=True):
+                self._refuse_if_due_too_late(job)
+
+    def _refuse_if_due_too_late(self, job: Any) -> None:
+        due = job.now + self._delay if self._delay else self._columns.get("run_at")
+        if due is None or job.expires_at is None or job.started_at is not None:
+            return
+        if job.now < job.expires_at <= due:
+            raise ValueError(
+                f"Job {job.pk} could never start: it expires at {job.expires_at}, and would not "
+                f"be due until {due}. Choose an earlier time, or dispatch a new job."
+            )
+
     def columns_for(self, job: Any) -> dict[str, Any]:
         """Return the columns that change in this row; none if it is so already."""
         new = dict(self._columns)
@@ -142,6 +165,7 @@ class Wanted:
             due = job.now + self._delay
             # A job that is due keeps its place.
             new["run_at"] = due if self._delay else min(due, job.run_at)
+        self._refuse_if_due_too_late(job)
         limits = limits_of(job)
         if self.has_arguments:
             new |= self._arguments_for(job)
@@ -221,7 +245,9 @@ def _dedup_columns(dedup: Dedup | None, now: datetime) -> dict[str, Any]:
 def refusal(rows: QuerySet[Any], ids: Iterable[int], **wanted: Any) -> str | None:
     """Return why change() would refuse this, for a form or a command; None if it would not."""
     try:
-        Wanted(**wanted).check_tasks(rows, ids)
+        checked, ids = Wanted(**wanted), list(ids)
+        checked.check_tasks(rows, ids)
+        checked.check_expiries(rows, ids)
     except (TypeError, ValueError, LeaseQueueError) as error:
         return message_of(error)
     except Error:
@@ -242,18 +268,20 @@ def _in_queue(limits: list[Limit], old: str, new: str) -> list[Limit]:
     return [*own, *conf.rates(new)]
 
 
-def change(rows: QuerySet[Any], ids: list[int], wanted: Wanted) -> ChangeResult:
-    """Change the pending jobs among these ids, and return what became of each."""
+def change(selection: Selection, wanted: Wanted) -> ChangeResult:
+    """Change the selected pending jobs, and return what became of each."""
+    rows, ids = selection.rows, selection.ids
     wanted.check_tasks(rows, ids)
+    wanted.check_expiries(rows, selection.expiring)
     done = ChangeResult(set(), set(), {}, set(), set(), set())
     for some in batches(ids):
-        part = _change_together(rows, wanted, some)
+        part = _change_together(selection, wanted, some)
         done.changed.update(part.changed)
         done.unchanged.update(part.unchanged)
         _explain(rows, set(some).difference(*part), done)
         # Each in a transaction of its own, since it may wait for the dedup id.
         for pk in sorted(part.left):
-            match take_over.until_decided(rows, _change_with_id, wanted, pk):
+            match take_over.until_decided(rows, _change_with_id, selection, wanted, pk):
                 case Fate.DONE, _:
                     done.changed.add(pk)
                 case Fate.CONFLICT, holder:
@@ -273,13 +301,14 @@ class _Part(NamedTuple):
     left: set[int]
 
 
-def _change_together(rows: QuerySet[Any], wanted: Wanted, ids: list[int]) -> _Part:
+def _change_together(selection: Selection, wanted: Wanted, ids: list[int]) -> _Part:
     """Change jobs in one transaction, as far as no other job has a dedup id that they need."""
+    rows = selection.rows
     connection = transaction.get_connection(rows.db)
     for leaving in (False, True):
         try:
             return db.retry_transient(
-                rows.db, RERUN_FOR, _change, rows, wanted, ids, leaving
+                rows.db, RERUN_FOR, _change, selection, wanted, ids, leaving
             )
         except Error as error:
             is_taken = isinstance(error, IntegrityError) and db.is_violation(
@@ -292,12 +321,14 @@ def _change_together(rows: QuerySet[Any], wanted: Wanted, ids: list[int]) -> _Pa
 
 
 def _change(
-    rows: QuerySet[Any], wanted: Wanted, ids: list[int], leaving: bool
+    selection: Selection, wanted: Wanted, ids: list[int], leaving: bool
 ) -> _Part:
     """Change jobs that are pending and not locked. `leaving`: but for those that need an id."""
-    left: set[int] = set()
+    rows, left = selection.rows, set[int]()
     with db.write_transaction(rows), db.bounded_transaction(rows.db, RERUN_FOR):
-        found = [(job, wanted.columns_for(job)) for job in _locked(rows, wanted, ids)]
+        found = [
+            (job, wanted.columns_for(job)) for job in _locked(selection, wanted, ids)
+        ]
         if leaving:
             left = {job.pk for job, new in found if _needed_id(job, new) is not None}
         changed = {job.pk for job, new in found if new} - left
@@ -305,9 +336,11 @@ def _change(
     return _Part(changed, {job.pk for job, _ in found} - changed - left, left)
 
 
-def _change_with_id(rows: QuerySet[Any], wanted: Wanted, pk: int) -> Answer:
+def _change_with_id(
+    rows: QuerySet[Any], selection: Selection, wanted: Wanted, pk: int
+) -> Answer:
     """Change a job that needs a dedup id if it can have that; else return who has it."""
-    found = [(job, wanted.columns_for(job)) for job in _locked(rows, wanted, [pk])]
+    found = [(job, wanted.columns_for(job)) for job in _locked(selection, wanted, [pk])]
     if not found:
         return Fate.UNFIT, None
     [(job, new)] = found
@@ -321,11 +354,11 @@ def _change_with_id(rows: QuerySet[Any], wanted: Wanted, pk: int) -> Answer:
     return Fate.DONE, None
 
 
-def _locked(rows: QuerySet[Any], wanted: Wanted, ids: list[int]) -> list[Any]:
+def _locked(selection: Selection, wanted: Wanted, ids: list[int]) -> list[Any]:
     """Lock those of these jobs that are pending and that no other transaction has locked."""
     columns = _READ + (_DATA if wanted.has_arguments else ())
-    pending = db.with_ids(rows, ids, status=Status.PENDING).order_by("pk")
-    return db.lock_available(
+    pending = db.with_ids(selection.rows, ids, status=Status.PENDING).order_by("pk")
+    return selection.lock(
         pending.annotate(now=NOW).values_list(*columns, "now", named=True)
     )
 

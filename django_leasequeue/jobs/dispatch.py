@@ -13,7 +13,9 @@ deadlocks on InnoDB.
 import logging
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
+from datetime import datetime
 from functools import partial
+from itertools import compress
 from typing import Any, TypeVar
 
 from django.core.exceptions import ObjectDoesNotExist
@@ -24,15 +26,15 @@ from django_leasequeue import clock, db, dedup
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import DedupConflict, DispatchConflict
-from django_leasequeue.jobs import dependencies, duplicates, expiry
+from django_leasequeue.jobs import deferred, dependencies, duplicates, expiry
 from django_leasequeue.jobs.insert import (
-    cancel_older,
     insert,
     insert_many,
     insert_series,
     store_expiries,
     store_group_waits,
 )
+from django_leasequeue.jobs.supersede import supersede
 from django_leasequeue.signals import job_dispatched
 from django_leasequeue.states import AWAITS_JOBS
 from django_leasequeue.tasks.job_spec import Place, PreparedJob, Series
@@ -76,57 +78,50 @@ def _store(rows: QuerySet[Any], wanted: PreparedJob) -> tuple[Any, DispatchOutco
     if wanted.dedup is None:
         job = db.retry_transient(rows.db, TIME_LIMIT, insert, rows, wanted)
         return job, DispatchOutcome.ADDED
-    if db.in_transaction(transaction.get_connection(rows.db)):
-        return retry_until_decided(partial(_pass_inside, rows, wanted), rows, [wanted])
-    return retry_until_decided(partial(_pass_outside, rows, wanted), rows, [wanted])
+    return retry_until_decided(partial(_pass_one, rows, wanted), rows, [wanted])
 
 
-def _pass_outside(
+def _pass_one(
     rows: QuerySet[Any], wanted: PreparedJob, deadline: float, hidden: bool
 ) -> tuple[Any, DispatchOutcome] | None:
-    """Decide in autocommit mode, with as few statements as the case needs."""
-    holder = duplicates.find_holder(rows, wanted)
-    if holder is None:
-        return insert(rows, wanted, _left(deadline)), DispatchOutcome.ADDED
-    if dedup.holds(holder):
-        duplicates.check_task(holder, wanted)
-        answer = duplicates.action_for(wanted, holder)
-        done = duplicates.write(rows, holder, answer, _left(deadline))
-        return (holder, answer.outcome) if done else None
-    with db.bounded_transaction(rows.db, _left(deadline)):
-        db.take_write_lock(rows)
-        return _decide_locked(rows, wanted, holder, fresh=True)
+    """Look up the holder without a lock, then decide; None if the holder changed in between.
 
-
-def _pass_inside(
-    rows: QuerySet[Any], wanted: PreparedJob, deadline: float, hidden: bool
-) -> tuple[Any, DispatchOutcome] | None:
-    """Decide inside the caller's transaction, which a failed pass must leave usable."""
+    A failed pass leaves the caller's transaction usable.
+    """
     connection = transaction.get_connection(rows.db)
-    db.take_write_lock(rows)
-    holder = None if hidden else duplicates.find_holder(rows, wanted)
-    fresh = holder is not None and db.reads_are_fresh(connection)
-    if fresh and dedup.holds(holder):
+    inside = db.in_transaction(connection)
+    if inside:
+        db.take_write_lock(rows)
+    holder = duplicates.find_holder(rows, wanted, locking=hidden)
+    if holder is None and not inside:
+        return insert(rows, wanted, _left(deadline)), DispatchOutcome.ADDED
+    fresh = holder is not None and not hidden and db.reads_are_fresh(connection)
+    if fresh and dedup.holds(holder) and not _is_manual(connection):
         duplicates.check_task(holder, wanted)
-        answer = duplicates.action_for(wanted, holder)
-        # In a transaction that the caller manages by hand, Django has no on_commit().
-        if connection.in_atomic_block and duplicates.can_wait_for_commit(
-            answer, holder
-        ):
-            duplicates.write_on_commit(rows, holder, answer)
+        if not duplicates.needs_lock(holder, wanted, inside):
+            answer = duplicates.action_for(wanted, holder)
+            if answer.columns:
+                duplicates.extend_on_commit(rows, holder)
+            else:
+                duplicates.count_on_commit(rows, holder)
             return holder, answer.outcome
     with db.bounded_transaction(rows.db, _left(deadline)):
-        if hidden:
-            holder = duplicates.find_holder(rows, wanted, locking=True)
+        if not inside:
+            db.take_write_lock(rows)
         if holder is None:
             return insert(rows, wanted), DispatchOutcome.ADDED
         return _decide_locked(rows, wanted, holder, fresh)
 
 
+def _is_manual(connection: Any) -> bool:
+    """Whether the caller manages a transaction by hand, so that no write can wait for its end."""
+    return db.in_transaction(connection) and not connection.in_atomic_block
+
+
 def _decide_locked(
     rows: QuerySet[Any], wanted: PreparedJob, holder: Any, fresh: bool
 ) -> tuple[Any, DispatchOutcome] | None:
-    """Lock the holder and act by what its row says now; None if it has changed meanwhile."""
+    """Lock the holder by primary key, check it again, and write; None if it has changed."""
     key = (holder.queue, holder.dedup_id)
     locked = lock(rows, {key: holder}, fresh)
     if locked is None:
@@ -136,7 +131,7 @@ def _decide_locked(
         if dedup.holds(holder):
             duplicates.check_task(holder, wanted)
             answer = duplicates.action_for(wanted, holder)
-            duplicates.write_locked(rows, holder, answer)
+            duplicates.write_locked(rows, holder, wanted, answer)
             return holder, answer.outcome
         duplicates.release_ids(rows, [holder])
     return insert(rows, wanted), DispatchOutcome.ADDED
@@ -150,8 +145,8 @@ def dispatch_many(
 ) -> list[tuple[Any, ...]]:
     """Dispatch many jobs in one transaction; return (job, outcome) of each, in order.
 
-    Of jobs with the same dedup id the first is stored, and answers the others. Raises what
-    dispatch() raises, a DedupConflict before anything is written.
+    The result is that of dispatching them one by one. Raises what dispatch() raises, and then
+    stores nothing.
     """
     if not wanted:
         return []
@@ -191,95 +186,133 @@ def _insert_all(
     rows: QuerySet[Any], wanted: list[PreparedJob]
 ) -> list[tuple[Any, ...]]:
     with db.write_transaction(rows):
-        jobs = insert_many(rows, wanted, [0] * len(wanted))
-        store_group_waits(rows, wanted, jobs)
-        store_expiries(rows, wanted, jobs)
+        jobs = _insert_new(rows, wanted)
         if any(one.follows for one in wanted):
             dependencies.store(rows, wanted, jobs, range(len(jobs)))
-        cancel_older(rows, wanted, jobs)
     return [(job, DispatchOutcome.ADDED) for job in jobs]
+
+
+def _insert_new(rows: QuerySet[Any], wanted: list[PreparedJob]) -> list[Any]:
+    """Insert jobs with all that belongs to them except their dependencies; return them."""
+    jobs = insert_many(rows, wanted)
+    store_group_waits(rows, wanted, jobs)
+    store_expiries(rows, wanted, jobs)
+    supersede(rows, wanted, jobs)
+    return jobs
 
 
 def _pass_many(
     rows: QuerySet[Any], wanted: list[PreparedJob], deadline: float, hidden: bool
-) -> Any:
-    """Decide a batch: lock holders in one order, change them, insert new rows in spec order."""
+) -> list[tuple[Any, ...]] | None:
+    """Decide a batch in one transaction; None if a holder changed before it was locked."""
     connection = transaction.get_connection(rows.db)
-    inside = db.in_transaction(connection)
-    # In a transaction that the caller manages by hand, Django has no on_commit().
-    by_hand = inside and not connection.in_atomic_block
-    keys = positions_by_id(wanted)
+    inside, is_manual = db.in_transaction(connection), _is_manual(connection)
     followed = _followed_ids(wanted)
+
+    def must_lock(holder: Any, one: PreparedJob) -> bool:
+        return is_manual or one.key in followed or needs_lock(holder, [one], inside)
+
     with db.bounded_transaction(rows.db, _left(deadline)):
         db.take_write_lock(rows)
         fresh = not inside or (not hidden and db.reads_are_fresh(connection))
-        known = find(rows, keys, hidden)
-        if fresh:
-            check_tasks(known, wanted, keys)
-        to_lock = {
-            key: holder
-            for key, holder in known.items()
-            if not fresh
-            or by_hand
-            or key in followed
-            or needs_lock(holder, [wanted[place] for place in keys[key]], inside)
-        }
-        locked = lock(rows, to_lock, fresh)
-        if locked is None:
-            return None
-        unlocked = {key: known[key] for key in known if key not in to_lock}
-        current = unlocked | {key: locked[key] for key in locked if key in keys}
-        holders = {key: job for key, job in current.items() if dedup.holds(job)}
-        check_tasks(holders, wanted, keys)
-        duplicates.release_ids(
-            rows, [job for key, job in current.items() if key not in holders]
-        )
-        done = _insert_new(rows, wanted, keys, holders)
-        skipped: Counter[int] = Counter()
-        for key, holder in holders.items():
-            for place in keys[key]:
-                answer = duplicates.action_for(wanted[place], holder)
-                done[place] = (holder, answer.outcome)
-                if not answer.columns:
-                    skipped[holder.pk] += 1
-                elif key in locked:
-                    duplicates.write_locked(rows, holder, answer)
-                    if "expires_at" in answer.columns:
-                        store_expiries(rows, [wanted[place]], [holder])
-                else:
-                    duplicates.write_on_commit(rows, holder, answer)
+        known = find(rows, positions_by_id(wanted), hidden)
+        in_turn = _may_cancel_a_holder(wanted, known)
+        done: list[tuple[Any, ...]] = []
+        for part in [[one] for one in wanted] if in_turn else [wanted]:
+            if in_turn:
+                known = find(rows, positions_by_id(part), hidden)
+            decided = _decide_many(rows, part, known, fresh, must_lock)
+            if decided is None:
+                return None
+            done += decided
         if any(one.follows for one in wanted):
-            jobs = [done[place][0] for place in range(len(wanted))]
-            new = [place for place in done if done[place][1] is DispatchOutcome.ADDED]
-            dependencies.store(rows, wanted, jobs, new)
-        duplicates.count_many(rows, skipped, locked={one.pk for one in locked.values()})
-    return [done[place] for place in range(len(wanted))]
+            added = [outcome is DispatchOutcome.ADDED for _, outcome in done]
+            new = compress(range(len(done)), added)
+            dependencies.store(rows, wanted, [job for job, _ in done], new)
+    return done
+
+
+def _may_cancel_a_holder(wanted: list[PreparedJob], known: Holders) -> bool:
+    """Whether one dispatch of the batch may end a job that another one finds as its holder.
+
+    It can supersede that job, or give it an expiry that has passed. The order then matters, so
+    such a batch is decided one dispatch at a time.
+    """
+    superseded = {one.values["concurrency_key"] for one in wanted if one.supersedes}
+    for key, places in positions_by_id(wanted).items():
+        holder, same = known.get(key), [wanted[place] for place in places]
+        if len(same) > 1 and any(isinstance(one.expires, datetime) for one in same):
+            return True
+        keys = {one.values["concurrency_key"] for one in same}
+        if holder is not None and dedup.holds(holder):
+            keys.add(holder.concurrency_key)
+        elif len(same) == 1:
+            continue
+        if keys & superseded:
+            return True
+    return False
+
+
+def _decide_many(
+    rows: QuerySet[Any],
+    wanted: list[PreparedJob],
+    known: Holders,
+    fresh: bool,
+    must_lock: Callable[[Any, PreparedJob], bool],
+) -> list[tuple[Any, ...]] | None:
+    """Lock the known holders, check them again, insert the new jobs, and apply the duplicates."""
+    keys = positions_by_id(wanted)
+    if fresh:
+        check_tasks(known, wanted, keys)
+    to_lock = {
+        key: holder
+        for key, holder in known.items()
+        if not fresh or any(must_lock(holder, wanted[place]) for place in keys[key])
+    }
+    locked = lock(rows, to_lock, fresh)
+    if locked is None:
+        return None
+    unlocked = {key: known[key] for key in known if key not in to_lock}
+    current = {key: locked[key] for key in locked if key in keys} | unlocked
+    holders = {key: job for key, job in current.items() if dedup.holds(job)}
+    check_tasks(holders, wanted, keys)
+    duplicates.release_ids(
+        rows, [current[key] for key in current if key not in holders]
+    )
+
+    # The first dispatch of a free id adds the job that is the holder for the others.
+    new = [
+        place
+        for place, one in enumerate(wanted)
+        if one.key is None or (one.key not in holders and keys[one.key][0] == place)
+    ]
+    jobs = _insert_new(rows, [wanted[place] for place in new]) if new else []
+    added = dict(zip(new, jobs, strict=True))
+    holders |= {key: added[keys[key][0]] for key in keys if key not in holders}
+
+    done: list[tuple[Any, ...]] = []
+    skipped: Counter[Any] = Counter()
+    for place, one in enumerate(wanted):
+        if place in added or one.key is None:
+            done.append((added[place], DispatchOutcome.ADDED))
+            continue
+        holder = holders[one.key]
+        answer = duplicates.action_for(one, holder)
+        done.append((holder, answer.outcome))
+        if not answer.columns:
+            skipped[holder] += 1
+        elif one.key in unlocked:
+            duplicates.extend_on_commit(rows, holder)
+        else:
+            duplicates.write_locked(rows, holder, one, answer)
+    duplicates.count_many(rows, skipped, unlocked={job.pk for job in unlocked.values()})
+    return done
 
 
 def _followed_ids(wanted: list[PreparedJob]) -> set[Key | None]:
     """Return the dedup ids of the jobs that others of the batch follow: their holders must stay."""
     named = (one for job in wanted if job.follows for one in job.follows.predecessors)
     return {wanted[one.number].key for one in named if isinstance(one, Place)}
-
-
-def _insert_new(
-    rows: QuerySet[Any], wanted: list[PreparedJob], keys: Any, holders: Any
-) -> dict[int, tuple[Any, ...]]:
-    """Insert the jobs whose ids have no holder; the first of each id answers the others."""
-    new = [places for key, places in keys.items() if key not in holders]
-    firsts = {places[0]: places[1:] for places in new}
-    firsts |= {place: [] for place, one in enumerate(wanted) if one.key is None}
-    order = sorted(firsts)
-    new_ones = [wanted[place] for place in order]
-    jobs = insert_many(rows, new_ones, [len(firsts[place]) for place in order])
-    store_group_waits(rows, new_ones, jobs)
-    store_expiries(rows, new_ones, jobs)
-    cancel_older(rows, new_ones, jobs)
-    done = {}
-    for place, job in zip(order, jobs, strict=True):
-        done[place] = (job, DispatchOutcome.ADDED)
-        done |= dict.fromkeys(firsts[place], (job, DispatchOutcome.SKIPPED))
-    return done
 
 
 def positions_by_id(wanted: list[PreparedJob]) -> Places:
@@ -325,18 +358,13 @@ def check_tasks(known: Holders, wanted: list[PreparedJob], keys: Places) -> None
 
 
 def needs_lock(holder: Any, specs: list[PreparedJob], inside: bool) -> bool:
-    """Whether these dispatches need the holder's row locked, not only read.
+    """Whether these dispatches change the holder or take its id, and so have to lock its row.
 
-    `inside`: in the caller's transaction, before whose end a pending holder must not start.
+    `inside`: whether they are made in the caller's transaction.
     """
     if not dedup.holds(holder):
         return True
-    answers = [duplicates.action_for(one, holder) for one in specs]
-    if inside:
-        return not all(
-            duplicates.can_wait_for_commit(answer, holder) for answer in answers
-        )
-    return any(answer.columns for answer in answers)
+    return any(duplicates.needs_lock(holder, one, inside) for one in specs)
 
 
 def lock(rows: QuerySet[Any], to_lock: Holders, fresh: bool) -> Holders | None:
@@ -345,24 +373,27 @@ def lock(rows: QuerySet[Any], to_lock: Holders, fresh: bool) -> Holders | None:
     Returns None if one has changed since it was read; then the transaction at hand, or its
     savepoint, is rolled back, so that no lock stays on a row that a worker may have claimed.
     """
-    rows = dedup.with_window(rows)
+    with_window = dedup.with_window(rows)
     locked = []
     for some in _slices(sorted(to_lock.values(), key=lambda holder: holder.pk)):
         ids = [holder.pk for holder in some]
         if not fresh:
             # The snapshot may be old; a locked row is read as it is now.
-            locked += db.lock_rows(rows.filter(pk__in=ids))
+            locked += db.lock_rows(with_window.filter(pk__in=ids))
             continue
         unchanged = Q()
         for status in {holder.status for holder in some}:
             mine = [holder.pk for holder in some if holder.status == status]
             # A row whose id or queue was changed has another key, by which it is returned.
             unchanged |= Q(pk__in=mine, status=status, dedup_id__isnull=False)
-        found = db.lock_if_unchanged(rows, ids, unchanged)
+        found = db.lock_if_unchanged(with_window, ids, unchanged)
         if len(found) < len(ids):
             transaction.set_rollback(True, using=rows.db)
             return None
         locked += found
+    ids = [holder.pk for holder in locked]
+    if deferred.apply_now(rows, ids):
+        locked = db.lock_rows(db.with_ids(with_window, ids))
     return {(holder.queue, holder.dedup_id): holder for holder in locked}
 
 

@@ -1,22 +1,24 @@
 """The job that already has a dispatch's dedup id: find it, decide what is done to it, write that.
 
-Changes that must be seen as a whole are written under the row's lock. The count of a skipped
+A change is decided and written under the lock of the holder's row. The count of a skipped
 dispatch never waits for a lock, since such a dispatch has nothing else to do.
 """
 
 from collections import Counter, defaultdict
 from datetime import datetime, timedelta
-from functools import partial
 from typing import Any, NamedTuple
 
-from django.db.models import F, Q, QuerySet, Value
+from django.db import transaction
+from django.db.models import F, QuerySet, Value
 from django.db.models.functions import Greatest
 
 from django_leasequeue import db
-from django_leasequeue.dedup import DispatchOutcome, expired, released
+from django_leasequeue.concurrency import slots
+from django_leasequeue.dedup import DispatchOutcome, released
 from django_leasequeue.exceptions import DedupConflict, UnknownTask
 from django_leasequeue.fields import UTCDateTimeField
-from django_leasequeue.jobs import changes, expiry
+from django_leasequeue.jobs import changes, deferred, expiry
+from django_leasequeue.jobs.actions import RERUN_FOR
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import PreparedJob
@@ -24,9 +26,8 @@ from django_leasequeue.tasks.job_spec import PreparedJob
 # Seconds for which a skipped dispatch tries to count itself on a locked row: many times what a
 # rival dispatch, a claim or a settle takes, and too short to slow a request down.
 COUNTING = 0.25
-# Seconds for which a change that waited for the caller's commit is repeated through passing
-# trouble.
-RERUN_FOR = 10.0
+# The columns that withdraw a request for another run.
+NO_RERUN = {"rerun": False, "next_args": None, "next_kwargs": None}
 # A job that was claimed longer than this before its expiry has started or is pending again by then:
 # workers give back within two seconds what they can't start.
 _CLAIMED_AHEAD = timedelta(seconds=10)
@@ -146,72 +147,80 @@ def _key_columns(wanted: PreparedJob, holder: Any) -> dict[str, Any]:
     return {**columns, "blocked": changes.without_limit_wait(columns["limits"])}
 
 
-def can_wait_for_commit(answer: DuplicateAction, holder: Any) -> bool:
-    """Whether the holder may stay unlocked while the caller's transaction lasts.
+def needs_lock(holder: Any, wanted: PreparedJob, inside: bool) -> bool:
+    """Whether the dispatch has to lock this holder, which still holds its id.
 
-    A slow caller must not hold up the worker that runs the job, nor other dispatches that find
-    a finished job holding the id.
+    Every change is made under the lock, with one exception `inside` the caller's transaction: the
+    window of a running job is extended after the commit, so that its worker can go on renewing.
     """
+    columns = action_for(wanted, holder).columns
+    if not inside:
+        return bool(columns)
     if holder.status == Status.RUNNING:
-        # The worker has to see these before it lets the job go.
-        return not answer.columns.keys() & {"rerun", "expires_at"}
-    return holder.status in FINAL and not answer.columns
+        return bool(columns.keys() - {"dedup_until"})
+    # A pending job must not start before it can see what the caller has written.
+    return bool(columns) or holder.status not in FINAL
 
 
-def write(
-    rows: QuerySet[Any], holder: Any, answer: DuplicateAction, seconds: float
-) -> bool:
-    """Outside a transaction: change the holder and count the dispatch.
-
-    Returns False if it holds the id no longer, so that the dispatch has to decide again.
-    """
-    if not answer.columns:
-        count(rows, holder)
-        return True
-    still = db.with_ids(rows, [holder.pk]).filter(
-        db.without_index(still_holding(holder), using=rows.db)
-    )
-    changed = db.waiting_at_most(still, seconds).update(**answer.columns, **_counted())
-    if changed:
-        _show(holder, answer)
-    return bool(changed)
-
-
-def write_locked(rows: QuerySet[Any], holder: Any, answer: DuplicateAction) -> None:
+def write_locked(
+    rows: QuerySet[Any], holder: Any, wanted: PreparedJob, answer: DuplicateAction
+) -> None:
     """Change a holder that the transaction has locked, and count the dispatch."""
+    if answer.outcome is DispatchOutcome.REPLACED and not wanted.rules.postpone:
+        expiry.refuse_if_holder_is_due_too_late(rows.db, holder, wanted)
+    if "blocked" in answer.columns and holder.concurrency_key is not None:
+        # Other jobs of the key may have waited for this one to try first.
+        slots.freed_on_commit(rows, {holder.concurrency_key: 1})
     db.with_ids(rows, [holder.pk]).update(**answer.columns, **_counted())
-    _show(holder, answer)
+    if "expires_at" in answer.columns and wanted.expires is not None:
+        expiry.plan_checks(rows, {holder.pk: wanted.expires})
+    _show(holder, answer.columns | _counted())
 
 
-def write_on_commit(rows: QuerySet[Any], holder: Any, answer: DuplicateAction) -> None:
-    """Change the holder, and count the dispatch, once the caller's transaction has committed."""
+def extend_on_commit(rows: QuerySet[Any], holder: Any) -> None:
+    """Restart a running holder's window now, but write that once the caller has committed."""
+    now, field = db.database_now(rows.db), UTCDateTimeField()
+    end = Value(now + holder.dedup_ttl, field)
+    columns = _counted() | {
+        "last_suppressed_at": Value(now, field),
+        # Another dispatch may extend the window further before then.
+        "dedup_until": Greatest("dedup_until", end, output_field=field),
+    }
+    same_id = {"queue": holder.queue, "dedup_id": holder.dedup_id}
 
-    def extend() -> None:
-        still = db.with_ids(rows, [holder.pk]).filter(
-            db.without_index(same_id(holder), using=rows.db)
-        )
-        bounded = db.waiting_at_most(still, RERUN_FOR)
-        columns = answer.columns | _counted()
-        db.retry_transient(rows.db, RERUN_FOR, bounded.update, **columns)
+    def write(ids: set[int]) -> None:
+        with db.write_transaction(rows), db.bounded_transaction(rows.db, RERUN_FOR):
+            db.with_ids(rows, ids, **same_id).update(**columns)
 
-    later = extend if answer.columns else partial(count, rows, holder)
-    db.on_commit(later, using=rows.db)
+    def extend(ids: set[int]) -> None:
+        db.retry_transient(rows.db, RERUN_FOR, write, ids)
 
-
-def count(rows: QuerySet[Any], holder: Any) -> None:
-    """Count a skipped dispatch, unless the row stays locked."""
-    if db.count_skipped(rows, holder.pk, COUNTING):
-        # They are read from the database when they are first used.
-        for name in ("suppressed", "last_suppressed_at"):
-            holder.__dict__.pop(name, None)
+    deferred.defer(rows, extend, [holder.pk])
+    _show(holder, columns)
 
 
-def count_many(rows: QuerySet[Any], skipped: Counter[int], *, locked: set[int]) -> None:
+def count_on_commit(rows: QuerySet[Any], holder: Any) -> None:
+    """Count a skipped dispatch after the caller's commit, if any, unless the row stays locked."""
+
+    def count() -> None:
+        if db.count_skipped(rows, holder.pk, COUNTING):
+            _show(holder, _counted())
+
+    if transaction.get_connection(rows.db).in_atomic_block:
+        db.on_commit(count, using=rows.db)
+    else:
+        count()
+
+
+def count_many(
+    rows: QuerySet[Any], skipped: Counter[Any], *, unlocked: set[int]
+) -> None:
     """Count skipped dispatches by job: of locked jobs now, of the others after the commit."""
     now: dict[int, list[int]] = defaultdict(list)
     later: dict[int, list[int]] = defaultdict(list)
-    for pk, times in skipped.items():
-        (now if pk in locked else later)[times].append(pk)
+    for holder, times in skipped.items():
+        (later if holder.pk in unlocked else now)[times].append(holder.pk)
+        _show(holder, _counted())
     for times, ids in now.items():
         db.with_ids(rows, ids).update(**_counted(times))
 
@@ -219,7 +228,8 @@ def count_many(rows: QuerySet[Any], skipped: Counter[int], *, locked: set[int]) 
         for times, ids in later.items():
             db.update_free(rows, ids, _counted(times), COUNTING)
 
-    db.on_commit(count_free, using=rows.db)
+    if later:
+        db.on_commit(count_free, using=rows.db)
 
 
 def _counted(times: int = 1) -> dict[str, Any]:
@@ -229,34 +239,14 @@ def _counted(times: int = 1) -> dict[str, Any]:
     }
 
 
-def _show(holder: Any, answer: DuplicateAction) -> None:
+def _show(holder: Any, columns: dict[str, Any]) -> None:
     """Let the instance show what was written."""
-    for name, value in (answer.columns | _counted()).items():
+    for name, value in columns.items():
         if hasattr(value, "resolve_expression"):
             # It is read from the database when it is first used.
             holder.__dict__.pop(name, None)
         else:
             setattr(holder, name, value)
-
-
-# Whether it still has the id
-
-
-def same_id(holder: Any) -> Q:
-    """Return the condition that a row still has the id that it had when it was read."""
-    return Q(queue=holder.queue, dedup_id=holder.dedup_id)
-
-
-def still_holding(holder: Any) -> Q:
-    """Return the condition that the holder is as it was read, and still holds its id."""
-    same = same_id(holder) & Q(status=holder.status, claims=holder.claims)
-    if holder.expires_at is not None:
-        same &= ~expired()
-    if holder.dedup_hold == "removed":
-        return same
-    if holder.dedup_hold == "finished" and holder.status not in FINAL:
-        return same
-    return same & Q(dedup_until__gt=db.DatabaseNow())
 
 
 def release_ids(rows: QuerySet[Any], holders: list[Any]) -> None:

@@ -64,6 +64,26 @@ def refuse_if_due_too_late(using: str, wanted: list[PreparedJob]) -> None:
                 )
 
 
+def refuse_if_holder_is_due_too_late(
+    using: str, holder: Any, wanted: PreparedJob
+) -> None:
+    """Raise ValueError if a replace would make a delayed holder expire before it is due."""
+    if wanted.expires is None or holder.started_at is not None:
+        return
+    now = db.database_now(using)
+    at = (
+        now + wanted.expires
+        if isinstance(wanted.expires, timedelta)
+        else wanted.expires
+    )
+    if holder.run_at > now and holder.run_at >= at:
+        raise ValueError(
+            f"Job {holder.pk}, which holds the dedup id {holder.dedup_id!r}, could never start: "
+            f"it is not due until {holder.run_at}, and this dispatch would make it expire at "
+            f"{at}. Pass a later expires or None, or Dedup(postpone=True) to reschedule the job."
+        )
+
+
 def checks_of(rows: QuerySet[Any]) -> QuerySet[Any]:
     """Return the rows of Expiry in the database of these jobs."""
     # By name, since the models import this file.

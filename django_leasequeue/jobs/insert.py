@@ -1,7 +1,6 @@
 """Insert the rows of new jobs, and in the same transaction what goes with them.
 
-That is the groups that they wait for, the checks of their expiry, and the cancel of older jobs
-that they supersede.
+That is the groups that they wait for, and the checks of their expiry.
 """
 
 import secrets
@@ -16,21 +15,12 @@ from django.db import IntegrityError
 from django.db.models import F, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import expiry
-from django_leasequeue.jobs.changes import (
-    SUPERSEDED,
-    cancelled,
-    event_by_user,
-    log_changes,
-)
 from django_leasequeue.states import (
     AWAITS_GROUP,
     AWAITS_JOBS,
-    BLOCKED_VALUES,
     LIMITED,
     LIMITED_AWAITS_GROUP,
-    Status,
 )
 from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.job_spec import PreparedJob, Series
@@ -43,9 +33,6 @@ BYTES = 4 * 1024 * 1024
 _WAITS = 500
 # Columns whose values are JSON text already.
 TEXTS = ("args", "kwargs")
-# Seconds for which the second look, after the caller's commit, is repeated through passing
-# trouble.
-RERUN_FOR = 10.0
 _NOW = db.DatabaseNow()
 # Cached, so that jobs with one delay share an expression, which is cheap to recognise.
 _now = lru_cache(db.DatabaseNow)
@@ -66,22 +53,19 @@ def insert(
     return _job(rows, wanted, columns)
 
 
-def insert_many(
-    rows: QuerySet[Any], wanted: list[PreparedJob], suppressed: list[int]
-) -> list[Any]:
+def insert_many(rows: QuerySet[Any], wanted: list[PreparedJob]) -> list[Any]:
     """Insert jobs, in the transaction at hand, and return them with their ids.
 
     Ids ascend in the order of `wanted`. Dedup ids are taken in sorted order, so that two
-    batches with the same ones never deadlock. `suppressed`: for each job, how many other
-    dispatches of the batch it answers.
+    batches with the same ones never deadlock.
     """
     keyed = [place for place, one in enumerate(wanted) if one.key is not None]
     ordered = sorted(keyed, key=lambda place: wanted[place].key or ())
     with _explained(rows):
         # Without row locks, as on SQLite, one transaction writes at a time.
         if ordered == keyed or not db.has_row_locks(rows):
-            return _insert_in_chunks(rows, wanted, suppressed)
-        new = list(map(partial(_columns, _new_nonce()), wanted, suppressed))
+            return _insert_in_chunks(rows, wanted)
+        new = list(map(partial(_columns, _new_nonce()), wanted))
         if (ids := db.reserve_ids(rows, len(new))) is not None:
             for columns, pk in zip(new, ids, strict=True):
                 columns["id"] = pk
@@ -132,13 +116,11 @@ def _insert_alike(
     return jobs
 
 
-def _insert_in_chunks(
-    rows: QuerySet[Any], wanted: list[PreparedJob], suppressed: list[int]
-) -> list[Any]:
+def _insert_in_chunks(rows: QuerySet[Any], wanted: list[PreparedJob]) -> list[Any]:
     jobs = []
     for start, end in _chunks([one.size for one in wanted]):
         some = wanted[start:end]
-        new = list(map(partial(_columns, _new_nonce()), some, suppressed[start:end]))
+        new = list(map(partial(_columns, _new_nonce()), some))
         _insert_chunk(rows, new)
         jobs += [_job(rows, *pair) for pair in zip(some, new, strict=True)]
     return jobs
@@ -215,7 +197,7 @@ def _new_nonce() -> int:
     return secrets.randbits(53)
 
 
-def _columns(nonce: int, wanted: PreparedJob, suppressed: int = 0) -> dict[str, Any]:
+def _columns(nonce: int, wanted: PreparedJob) -> dict[str, Any]:
     """Return a job's row by column, without columns that have their default."""
     values, texts, dedup = wanted.values, wanted.texts, wanted.dedup
     columns = {
@@ -249,8 +231,6 @@ def _columns(nonce: int, wanted: PreparedJob, suppressed: int = 0) -> dict[str, 
         columns["expires_at"] = wanted.expires_at
     if wanted.trace_context is not None:
         columns["trace_context"] = wanted.trace_context
-    if suppressed:
-        columns |= {"suppressed": suppressed, "last_suppressed_at": _NOW}
     return columns
 
 
@@ -277,7 +257,7 @@ def _explained(rows: QuerySet[Any]) -> Iterator[None]:
         raise
 
 
-# What new jobs wait for, and what they supersede: written in the transaction that makes them
+# What new jobs wait for: written in the transaction that makes them
 
 
 def store_group_waits(
@@ -300,53 +280,3 @@ def store_expiries(
     pairs = zip(wanted, jobs, strict=True)
     if times := {job.pk: one.expires for one, job in pairs if one.expires is not None}:
         expiry.plan_checks(rows, times)
-
-
-def cancel_older(
-    rows: QuerySet[Any], wanted: list[PreparedJob], jobs: list[Any]
-) -> None:
-    """Cancel the pending jobs that these new ones supersede, in the transaction at hand.
-
-    These are the older jobs of their concurrency keys. Rows that are locked are passed over,
-    since a worker may be about to start them. After the commit it looks once more: what
-    locked them may have been rolled back, or a rival may have committed an older job that
-    this transaction could not see.
-    """
-    newest: dict[str, int] = {}
-    for one, job in zip(wanted, jobs, strict=True):
-        if one.supersedes:
-            newest[one.values["concurrency_key"]] = job.pk  # ids ascend
-    if newest:
-        _cancel(rows, newest)
-        db.on_commit(
-            lambda: db.retry_transient(rows.db, RERUN_FOR, _cancel, rows, newest),
-            using=rows.db,
-        )
-
-
-def _cancel(rows: QuerySet[Any], newest: dict[str, int]) -> None:
-    older: set[int] = set()
-    for key, pk in newest.items():
-        waiting = rows.filter(
-            status=Status.PENDING,
-            blocked__in=BLOCKED_VALUES,
-            concurrency_key=key,
-            id__lt=pk,
-        )
-        with db.force_index(rows, "leasequeue_keyed"):
-            older.update(waiting.order_by().values_list("pk", flat=True))
-    if not older:
-        return
-    with db.write_transaction(rows):
-        pending = db.with_ids(rows, older, status=Status.PENDING).order_by("pk")
-        locked = db.lock_available(pending.values_list("pk", NOW))
-        if locked:
-            # With several keys it is not known here which job superseded which.
-            by = next(iter(newest.values())) if len(newest) == 1 else None
-            changes = {
-                **cancelled(),
-                **event_by_user(SUPERSEDED, locked[0][-1], job=by),
-            }
-            ids = [pk for pk, _ in locked]
-            db.with_ids(rows, ids, status=Status.PENDING).update(**changes)
-            log_changes(rows.db, superseded=ids)

@@ -16,6 +16,7 @@ from django.db.models import QuerySet
 from django_leasequeue import clock, db
 from django_leasequeue.concurrency import concurrency_keys, slots
 from django_leasequeue.conf import conf
+from django_leasequeue.jobs import deferred
 from django_leasequeue.jobs.actions import in_batches
 from django_leasequeue.jobs.changes import (
     BY_HAND,
@@ -25,6 +26,7 @@ from django_leasequeue.jobs.changes import (
     rows_to_release,
 )
 from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.states import Status
 
 # Seconds for which a renewal or a release is repeated through passing trouble. The keeper
@@ -255,25 +257,31 @@ class ReleaseResult(NamedTuple):
 
 
 def force_release(
-    rows: QuerySet[Any], ids: list[int], claims: Mapping[int, int] | None = None
+    selection: Selection, claims: Mapping[int, int] | None = None
 ) -> ReleaseResult:
-    """Take the running jobs of these ids from their workers: see Job.objects.force_release.
+    """Take the selected running jobs from their workers: see Job.objects.force_release.
 
     Whether their leases last or not. Rows that are locked are passed over, so that this never
     waits for a settle, nor a settle for it. A dispatch that asked for another run has it.
     """
     done = ReleaseResult(set(), set(), set(), set(), set(), set())
-    return in_batches(done, partial(_force_some, claims=claims or {}), rows, ids)
+    release = partial(_force_some, selection, claims or {})
+    return in_batches(done, release, selection.rows, selection.ids)
 
 
 def _force_some(
-    rows: QuerySet[Any], ids: list[int], claims: Mapping[int, int]
+    selection: Selection, claims: Mapping[int, int], rows: QuerySet[Any], ids: list[int]
 ) -> ReleaseResult:
     released: set[int] = set()
     cancelled: set[int] = set()
     with db.write_transaction(rows):
         running = db.with_ids(rows, ids, status=Status.RUNNING).order_by("pk")
-        locked = db.lock_available(rows_to_release(running))
+        locked = selection.lock(rows_to_release(running))
+        # A job that was asked to stop may be pending again, and must not start before the commit.
+        asked = db.with_ids(
+            rows, deferred.jobs_with_writes(rows, ids), status=Status.PENDING
+        )
+        selection.lock(asked.order_by("pk").values_list("pk"))
         # Each claim raises the number, and none can happen under the lock.
         meant = [row for row in locked if row.claims == claims.get(row.pk, row.claims)]
         # Rows that get the same columns share an update; nearly always all do.

@@ -148,7 +148,7 @@ def test_a_dispatch_whose_holder_moves_before_it_is_changed():
     """It answers no dispatch of its old queue any more, and keeps its own arguments."""
     job = dispatch("default").job
     with (
-        paused(duplicates, "write") as pause,
+        paused(duplicates, "find_holder", after=True) as pause,
         in_thread(lambda: dispatch("default", replace=True)) as other,
     ):
         pause.wait()

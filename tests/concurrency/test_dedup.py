@@ -383,6 +383,28 @@ def test_a_run_that_starts_between_look_and_change_keeps_its_arguments(asked):
     assert after["next_args"] == ([3, 4] if asked.rerun else None)
 
 
+@pytest.mark.parametrize("many", [False, True], ids=["one", "many"])
+def test_two_replaces_leave_the_arguments_and_the_key_of_one(many):
+    """The first has read the holder with its own key, which the second then changes."""
+
+    def replace(account):
+        bound = add.using(
+            dedup=Dedup("k", replace=True), concurrency=f"account:{account}"
+        )
+        if many and connection.features.has_select_for_update:
+            return Job.objects.dispatch_many([bound.spec(account, 0)])[0]
+        return bound.dispatch(account, 0)
+
+    job = replace(1).job
+    with caller() as other, paused(duplicates, "action_for", after=True) as pause:
+        ours = other.start(replace, 1)
+        pause.wait()
+        replace(2)
+        pause.resume()
+        assert ours.result(DEADLINE).outcome == "replaced"
+    assert (row(job)["args"], row(job)["concurrency_key"]) == ([1, 0], "account:1")
+
+
 def test_an_id_that_moves_between_look_and_take_over():
     """Two see a finished holder; the second finds that the first has taken the id."""
     former = holder(succeeded=True, dedup_id="k")

@@ -120,11 +120,10 @@ def test_each_kind_is_told(monkeypatch):
     rest = [JobFactory(**{kind: True}) for kind in ("leased", "failed", "succeeded")]
     gone = JobFactory()
     gone_id = gone.pk
+    every = Job.objects.all()._select()
     gone.delete()
     before = table()
-    rows = Job.objects.using("default")._everything()
-    every = [*ids([*waiting, like_that, *rest]), gone_id]
-    done = change.change(rows, every, change.Wanted(priority=5))
+    done = change.change(every, change.Wanted(priority=5))
     assert told(done) == {
         "changed": set(ids(waiting)),
         "unchanged": {like_that.pk},
@@ -134,7 +133,7 @@ def test_each_kind_is_told(monkeypatch):
     after = table()
     for job in (like_that, *rest):
         assert after[job.pk] == before[job.pk]
-    again = change.change(rows, every, change.Wanted(priority=5))
+    again = change.change(every, change.Wanted(priority=5))
     assert again.unchanged == set(ids([*waiting, like_that]))
     assert table() == after
 

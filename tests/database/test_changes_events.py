@@ -78,7 +78,7 @@ def test_run_now():
 
 
 def test_superseded():
-    """By which job, as long as one statement is about one alone."""
+    """The event names the newest job of the key."""
     concurrency = Concurrency("doc:{number}", supersedes=True)
     with temporary_task(
         lambda number: number, name="newest", concurrency=concurrency
@@ -88,8 +88,8 @@ def test_superseded():
         several = Job.objects.dispatch_many([task.spec(n) for n in (2, 2, 3, 3)])
     assert events_of(first) == [{"kind": "superseded", "job": last.pk}]
     assert events_of(last) == []
-    assert events_of(several[0].job) == events_of(several[2].job)
-    assert events_of(several[0].job) == [{"kind": "superseded"}]
+    for older, newer in (several[:2], several[2:]):
+        assert events_of(older.job) == [{"kind": "superseded", "job": newer.job.pk}]
 
 
 def test_given_back():

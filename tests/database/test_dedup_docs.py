@@ -28,11 +28,12 @@ def module(monkeypatch):
 
 
 def test_the_snippets(module):
-    assert len(BLOCKS) == 4
+    assert len(BLOCKS) == 5
     for code in BLOCKS[:-1]:
         exec(code, vars(module))
     jobs = Job.objects.order_by("pk").values_list("dedup_id", "queue", "suppressed")
-    assert list(jobs) == [(f"index:{n}", "search", n == 7) for n in (7, 9)]
+    indexed = [(f"index:{n}", "search", n == 7) for n in (7, 9)]
+    assert list(jobs) == [("receipt:7", "default", 1), *indexed]
     assert module.attempt == 1
 
 

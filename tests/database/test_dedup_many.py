@@ -2,12 +2,13 @@
 
 import random
 from collections import Counter
+from datetime import UTC, datetime
 
 import pytest
 from django.conf import settings
 from django.db import transaction
 
-from django_leasequeue import Dedup
+from django_leasequeue import Concurrency, Dedup
 from django_leasequeue.jobs import dispatch, insert
 from django_leasequeue.models import Job
 from tests.factories import JobFactory
@@ -109,8 +110,8 @@ def told(row):
 
 
 @inside_or_not
-def test_the_first_of_an_id_wins_and_answers_the_others(inside):
-    """Whatever they ask: what is new can't be replaced by its own batch. Counts add up."""
+def test_the_first_of_a_free_id_is_the_holder_for_the_others(inside):
+    """The others change it as single dispatches would, and are counted."""
     done = dispatch_many(
         [
             spec("a", 1, 1),
@@ -120,12 +121,81 @@ def test_the_first_of_an_id_wins_and_answers_the_others(inside):
         ],
         inside,
     )
-    assert [one.outcome for one in done] == ["added", "added", "skipped", "skipped"]
+    assert [one.outcome for one in done] == ["added", "added", "replaced", "skipped"]
     assert [one.job.pk for one in done[2:]] == [done[0].job.pk] * 2
+    assert (done[0].job.args, done[0].job.suppressed) == ([3, 3], 2)
     rows = {row["dedup_id"]: row for row in table().values()}
-    assert (rows["a"]["args"], rows["a"]["suppressed"]) == ([1, 1], 2)
-    assert rows["a"]["last_suppressed_at"] == rows["a"]["created_at"]
+    assert (rows["a"]["args"], rows["a"]["suppressed"]) == ([3, 3], 2)
     assert (rows["b"]["suppressed"], rows["b"]["last_suppressed_at"]) == (0, None)
+
+
+def newest(*args, dedup=None, key="doc"):
+    return add.using(dedup=dedup, concurrency=Concurrency(key, supersedes=True)).spec(
+        *args
+    )
+
+
+def of_key(key, *args, dedup):
+    return add.using(dedup=dedup, concurrency=key).spec(*args)
+
+
+REPLACE = Dedup("a", replace=True)
+# By name: the dispatches before the batch, and those of the batch.
+MEETINGS = {
+    "a holder is superseded": (
+        [of_key("doc", 0, 0, dedup="a")],
+        [newest(1, 1), of_key("doc", 2, 2, dedup="a")],
+    ),
+    "a new holder is superseded": (
+        [],
+        [newest(1, 1, dedup="a"), newest(2, 2), newest(3, 3, dedup="a")],
+    ),
+    "a holder leaves the key in time": (
+        [of_key("doc", 0, 0, dedup="a")],
+        [of_key("other", 1, 1, dedup=REPLACE), newest(2, 2)],
+    ),
+    "a holder gets the key in time": (
+        [of_key("other", 0, 0, dedup="a")],
+        [of_key("doc", 1, 1, dedup=REPLACE), newest(2, 2)],
+    ),
+    "a new holder has expired": (
+        [],
+        [
+            add.using(dedup="a", expires=datetime(2020, 1, 1, tzinfo=UTC)).spec(1, 1),
+            spec("a"),
+        ],
+    ),
+    "a new holder is postponed and extended": (
+        [],
+        [
+            spec("a", 1, 1, ttl=60),
+            add.using(dedup=Dedup("a", replace=True, postpone=True), delay=600).spec(
+                2, 2
+            ),
+            spec("a", ttl=60, extend=True),
+        ],
+    ),
+}
+
+
+@inside_or_not
+@pytest.mark.parametrize("name", MEETINGS)
+def test_a_batch_equals_its_dispatches_one_by_one(name, inside):
+    before, specs = MEETINGS[name]
+    seen = []
+    for batches in ([[one] for one in specs], [specs]):
+        Job.objects.all().delete()
+        Job.objects.dispatch_many(before)
+        done = [one for batch in batches for one in dispatch_many(batch, inside)]
+        jobs = list(Job.objects.order_by("pk"))
+        due = set(Job.objects.due())
+        seen.append(
+            (
+                [(jobs.index(one.job), one.outcome) for one in done],
+                [(told(vars(job)), job.concurrency_key, job in due) for job in jobs],
+            )
+        )
+    assert seen[0] == seen[1]
 
 
 @inside_or_not

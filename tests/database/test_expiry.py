@@ -336,3 +336,51 @@ def test_what_people_are_told(clock, admin_client):
     ]
     with pytest.raises(JobWasCancelled, match="cancelled: expired"):
         job.wait()
+
+
+# --- No call leaves a job that expires before it is due
+
+
+def replace(many, **options):
+    dedup = Dedup("k", replace=True, postpone=options.pop("postpone", False))
+    bound = add.using(dedup=dedup, **options)
+    return (
+        Job.objects.dispatch_many([bound.spec(3, 4)])[0]
+        if many
+        else bound.dispatch(3, 4)
+    )
+
+
+@pytest.mark.parametrize("many", [False, True])
+def test_a_replace_that_would_expire_before_the_holder_is_due(many):
+    job = add.using(dedup="k", delay=600).dispatch(1, 2).job
+    before = row(job)
+    with pytest.raises(ValueError, match=f"Job {job.pk}, .* could never start"):
+        replace(many, expires=60)
+    assert row(job) == before
+    assert replace(many, expires=900).outcome == "replaced"
+    assert replace(many, expires=60, postpone=True).outcome == "replaced"
+    assert ids(claim()) == [job.pk]
+
+
+def test_a_change_that_would_delay_a_job_past_its_expiry():
+    plain, job = add.dispatch(1, 2).job, add.using(expires=60).dispatch(1, 2).job
+    before = row(plain), row(job)
+    for late in ({"delay": 600}, {"run_at": job.expires_at}):
+        with pytest.raises(ValueError, match=f"Job {job.pk} could never start"):
+            Job.objects.all().change(**late)
+    assert (row(plain), row(job)) == before
+    assert Job.objects.all().change(delay=30).changed == {plain.pk, job.pk}
+
+
+def test_a_wait_cancels_its_expired_job():
+    job = add.using(expires=60).dispatch(1, 2).job
+    expire(job)
+    with pytest.raises(JobWasCancelled, match="expired"):
+        job.wait(0)
+
+
+@pytest.mark.parametrize("limit", [None, 10])
+def test_a_wait_for_many_cancels_the_expired_jobs(limit):
+    expire(*(add.using(expires=60).dispatch(1, 2).job for _ in range(3)))
+    assert Job.objects.all()[:limit].wait(0)["cancelled"] == 3

@@ -82,11 +82,11 @@ def test_what_does_not_run_is_told_and_left(monkeypatch):
     )
     gone = JobFactory()
     gone_id = gone.pk
+    chosen = [*ids(running), waiting.pk, failed.pk, gone_id]
+    selection = Job.objects.filter(pk__in=chosen)._select()
     gone.delete()
     before = table()
-    rows = Job.objects.using("default")._everything()
-    chosen = [*ids(running), waiting.pk, failed.pk, gone_id]
-    done = lease.force_release(rows, chosen)
+    done = lease.force_release(selection)
     assert (done.released, done.gone) == (set(ids(running)), {gone_id})
     assert (done.not_running, done.busy) == ({waiting.pk, failed.pk}, set())
     after = table()

@@ -285,7 +285,7 @@ def test_a_look_for_who_was_forgotten():
 
 
 def test_superseding():
-    """What waits with the key is found through its index, among all that has ended."""
+    """Pending jobs are found through the key's index, running ones among all that are running."""
     bound_task = add.using(
         concurrency=Concurrency("doc", supersedes=True), database="other"
     )
@@ -294,9 +294,16 @@ def test_superseding():
         bound_task.dispatch(1, 2)
     old.refresh_from_db()
     assert old.status == "cancelled"
-    assert_cheap(seen)
+    searches = [one for one in seen if "UNION" in one.sql]
+    assert_cheap([one for one in seen if one not in searches])
     assert_written_by_key(seen)
-    assert any(one.indexes == {"leasequeue_keyed"} for one in seen), seen
+    assert searches
+    running = Job.objects.using("other").running().count()
+    for search in searches:
+        assert search.indexes - {"leasequeue_lease", "leasequeue_token"} == {
+            "leasequeue_keyed"
+        }
+        assert search.touched <= FEW + 2 * running, search
 
 
 # --- What a worker writes

@@ -5,8 +5,10 @@ from django.contrib.auth.models import User
 from django.db import transaction
 
 from django_leasequeue.models import Job
+from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.tasks import registry
 from tests import documents
+from tests.job_rows import claim
 from tests.processes import ROOT
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -27,3 +29,15 @@ def test_only_a_committed_user_gets_a_job(monkeypatch, function, jobs_before_com
         transaction.set_rollback(True)
     names[function]("ann")
     assert Job.objects.get().args == [User.objects.get().pk]
+
+
+def test_an_export_is_restarted(monkeypatch):
+    monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
+    names = {"__name__": "tests.tasks.transactions_docs"}
+    exec("".join(documents.blocks("python", TEXT)), names)
+    job = names["export"].dispatch("old").job
+    [run] = claim()
+    names["restart_export"](job, "new")
+    Job.objects.settle([(run, Cancelled())])
+    job.refresh_from_db()
+    assert (job.status, job.args) == ("pending", ["new"])

@@ -1,0 +1,61 @@
+"""The jobs of a queryset that an action such as retry() is to change.
+
+The queryset is read without a lock, and a large one is changed batch by batch. A job can change
+meanwhile: `filter(status="failed").remove()` must not remove a job that has just been retried. So
+an action locks its jobs by primary key, and then checks the filter again for those that changed.
+"""
+
+from collections.abc import Collection
+from typing import Any
+
+from django.db.models import QuerySet
+
+from django_leasequeue import db
+from django_leasequeue.jobs import deferred
+
+# Every claim, outcome, duplicate dispatch and action changes at least one of these columns.
+_VERSION = ("nonce", "status", "round", "claims", "suppressed", "events")
+
+
+class Selection:
+    """The jobs that a queryset had when it was read.
+
+    `rows`: the whole table. `ids`: ascending. `expiring`: the ids of those with an expiry.
+    """
+
+    def __init__(self, rows: QuerySet[Any], queryset: QuerySet[Any]) -> None:
+        self.rows = rows
+        self._queryset = queryset.using(rows.db)
+        if not queryset.query.is_sliced:
+            self._queryset = self._queryset.order_by()
+        self._versions: dict[int, int] = {}
+        self.expiring: list[int] = []
+        found = self._queryset.values_list("pk", "expires_at", *_VERSION)
+        for pk, expires_at, *version in found:
+            self._versions[pk] = hash(tuple(version))
+            if expires_at is not None:
+                self.expiring.append(pk)
+        self.ids = sorted(self._versions)
+
+    def lock(self, found: QuerySet[Any]) -> list[Any]:
+        """Lock and return the rows of `found` that are not locked, and are still selected.
+
+        `found`: a values_list() of some of the selected jobs that begins with the primary key.
+        """
+        locked = db.lock_available(found)
+        if deferred.apply_now(self.rows, [row[0] for row in locked]):
+            locked = db.lock_available(found.all())
+        unselected = self.no_longer_selected([row[0] for row in locked])
+        return [row for row in locked if row[0] not in unselected]
+
+    def no_longer_selected(self, ids: Collection[int]) -> set[int]:
+        """Return those of these jobs that have changed and no longer match the filter."""
+        # The filter is not repeated for the others: it may depend on jobs of earlier batches.
+        found = db.with_ids(self.rows, ids).order_by().values_list("pk", *_VERSION)
+        changed = {row[0] for row in found if hash(row[1:]) != self._versions[row[0]]}
+        if not changed:
+            return changed
+        unsliced = self._queryset.all()
+        unsliced.query.clear_limits()
+        matching = unsliced.filter(pk__in=changed).values_list("pk", flat=True)
+        return changed.difference(matching)

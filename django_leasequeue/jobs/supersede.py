@@ -1,0 +1,107 @@
+"""Supersede the older jobs of a concurrency key, for a dispatch with `supersedes=True`.
+
+Pending jobs are cancelled in the dispatch's transaction. Running jobs go on, but get the mark
+`superseded_by`, by which they are cancelled instead of returning to the queue. The mark is a
+deferred write, so that a slow caller doesn't cost them their leases.
+"""
+
+import random
+import time
+from collections import defaultdict
+from functools import partial
+from typing import Any
+
+from django.db.models import QuerySet
+
+from django_leasequeue import clock, db
+from django_leasequeue.fields import NOW
+from django_leasequeue.jobs import changes, deferred
+from django_leasequeue.jobs.actions import RERUN_FOR, ROWS, batches
+from django_leasequeue.jobs.duplicates import NO_RERUN
+from django_leasequeue.states import BLOCKED_VALUES, Status
+from django_leasequeue.tasks.job_spec import PreparedJob
+
+# Seconds to poll for a locked job after the commit. A claim, a renewal or a settle is over long
+# before; the dispatch doesn't wait for another caller's transaction.
+MAX_LOCK_WAIT = 0.25
+# The id of the newest job by concurrency key.
+Newest = dict[str, int]
+
+
+def supersede(rows: QuerySet[Any], wanted: list[PreparedJob], jobs: list[Any]) -> None:
+    """Supersede the older jobs of these new jobs' keys, in the transaction that inserts them.
+
+    Jobs that are running or locked are left until after the commit. So are those that a rival
+    commits meanwhile, which this transaction may not see.
+    """
+    newest = {
+        one.values["concurrency_key"]: job.pk  # ids ascend
+        for one, job in zip(wanted, jobs, strict=True)
+        if one.supersedes
+    }
+    if not newest:
+        return
+    left = _older_jobs(rows, newest)
+    for some in batches(left):
+        left -= _supersede(rows, newest, some, [Status.PENDING])
+    find_more = partial(
+        db.retry_transient, rows.db, RERUN_FOR, _older_jobs, rows, newest
+    )
+    deferred.defer(rows, partial(_supersede_remaining, rows, newest), left, find_more)
+
+
+def _older_jobs(rows: QuerySet[Any], newest: Newest) -> set[int]:
+    """Return the ids of the older pending and running jobs of these keys, without a lock."""
+    older: set[int] = set()
+    keys = list(newest)
+    for start in range(0, len(keys), ROWS // 2):
+        of_keys = rows.filter(concurrency_key__in=keys[start : start + ROWS // 2])
+        of_keys = of_keys.order_by().values_list("pk", "concurrency_key")
+        pending = of_keys.filter(status=Status.PENDING, blocked__in=BLOCKED_VALUES)
+        running = of_keys.filter(status=Status.RUNNING)
+        # One statement, so that a job is found even as it moves from one status to the other.
+        with db.force_index(rows, "leasequeue_keyed"):
+            found = pending.union(running, all=True).order_by()
+            older.update(pk for pk, key in found if pk < newest[key])
+    return older
+
+
+def _supersede_remaining(rows: QuerySet[Any], newest: Newest, ids: set[int]) -> None:
+    """Supersede these jobs whether they are pending or running; poll briefly for locked ones."""
+    unfinished = [Status.PENDING, Status.RUNNING]
+    deadline = clock.now() + MAX_LOCK_WAIT
+    for some in batches(ids):
+        while True:
+            done = db.retry_transient(
+                rows.db, RERUN_FOR, _supersede, rows, newest, some, unfinished
+            )
+            left = db.with_ids(rows, set(some) - done, status__in=unfinished)
+            some = list(left.values_list("pk", flat=True))
+            if not some or clock.now() > deadline:
+                break
+            time.sleep(random.uniform(0.005, 0.02))
+
+
+def _supersede(
+    rows: QuerySet[Any], newest: Newest, ids: list[int], statuses: list[Status]
+) -> set[int]:
+    """Supersede those of these jobs that have one of the statuses; return those it could lock."""
+    with db.write_transaction(rows):
+        found = db.with_ids(rows, ids, status__in=statuses).order_by("pk")
+        locked = db.lock_available(
+            found.values_list("pk", "status", "concurrency_key", NOW)
+        )
+        groups = defaultdict(list)
+        for pk, status, key, _ in locked:
+            # New arguments may have given the job another key since it was found.
+            if pk < newest.get(key, pk):
+                groups[status, newest[key]].append(pk)
+        for (status, by), some in groups.items():
+            if status == Status.RUNNING:
+                columns = {**NO_RERUN, "superseded_by": by}
+            else:
+                event = changes.event_by_user(changes.SUPERSEDED, locked[0][-1], job=by)
+                columns = {**changes.cancelled(), **event}
+                changes.log_changes(rows.db, superseded=some)
+            db.with_ids(rows, some, status=status).update(**columns)
+    return {pk for pk, *_ in locked}

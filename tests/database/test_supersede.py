@@ -1,0 +1,92 @@
+"""A job that is superseded while it runs may finish, but never returns to the queue."""
+
+from datetime import timedelta
+
+import pytest
+
+from django_leasequeue import Concurrency, Dedup
+from django_leasequeue.db import DatabaseNow
+from django_leasequeue.models import Job
+from django_leasequeue.outcomes import Failed, Released, RetryLater, Snoozed, Succeeded
+from tests.job_rows import claim, row
+from tests.tasks import add
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+ERROR = {"exception_class": "builtins.ValueError", "message": "no"}
+SOON = timedelta(seconds=1)
+newest = add.using(concurrency=Concurrency("doc", supersedes=True))
+
+
+@pytest.fixture
+def run():
+    """The claim of a job that a newer, delayed one has superseded."""
+    newest.using(dedup="k").dispatch(1, 1)
+    [run] = claim()
+    newer = newest.using(delay=3600).dispatch(2, 2).job
+    assert (row(run)["status"], row(run)["superseded_by"]) == ("running", newer.pk)
+    assert Job.objects.cancel_requested([run.token]) == {}
+    return run
+
+
+def assert_superseded(run):
+    job = Job.objects.get(pk=run.id)
+    assert job.status == "cancelled"
+    assert f"Superseded by job {job.superseded_by}." in map(str, job.timeline())
+
+
+@pytest.mark.parametrize(
+    "outcome",
+    [RetryLater(SOON, ERROR), Snoozed(SOON), Released(), Released(why="worker_stops")],
+)
+def test_an_outcome_that_would_requeue_it(run, outcome):
+    [settled] = Job.objects.settle([(run, outcome)])
+    assert settled.cancelled
+    assert_superseded(run)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "status"), [(Succeeded("2"), "succeeded"), (Failed(ERROR), "failed")]
+)
+def test_a_final_outcome_stays(run, outcome, status):
+    Job.objects.settle([(run, outcome)])
+    assert row(run)["status"] == status
+
+
+@pytest.mark.parametrize("death", [None, "killed by SIGKILL"])
+def test_a_release_by_its_worker(run, death):
+    Job.objects.release(run.token, death=death)
+    assert_superseded(run)
+
+
+def test_a_forced_release(run):
+    assert Job.objects.running().force_release().cancelled == {run.id}
+    assert_superseded(run)
+
+
+def test_a_recovery(run):
+    Job.objects.running().update(processing_until=DatabaseNow(-1))
+    assert claim() == []
+    assert_superseded(run)
+
+
+def test_a_retry_by_hand_clears_the_mark(run):
+    Job.objects.settle([(run, Snoozed(SOON))])
+    Job.objects.get(pk=run.id).retry()
+    [again] = claim()
+    Job.objects.settle([(again, Snoozed(SOON))])
+    assert row(run)["status"] == "pending"
+
+
+def test_an_earlier_request_for_a_rerun_is_superseded_too(run):
+    add.using(dedup=Dedup("k", rerun=True, replace=True)).dispatch(3, 3)
+    newest.using(delay=3600).dispatch(4, 4)
+    Job.objects.settle([(run, Succeeded("2"))])
+    assert (row(run)["status"], row(run)["args"]) == ("succeeded", [1, 1])
+
+
+def test_running_jobs_of_other_keys_are_not_marked():
+    add.using(concurrency="other").dispatch(1, 1)
+    [run] = claim()
+    newest.dispatch(2, 2)
+    assert row(run)["superseded_by"] is None
