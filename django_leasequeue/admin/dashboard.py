@@ -216,6 +216,7 @@ def _notice(problem: Problem, links: Links) -> dict[str, str]:
         "age": {"state": "ready"},
         "workers": {"state": "ready"},
         "blocked": {"state": "blocked"},
+        "stuck": {"state": "blocked"},
         "paused": {"status__exact": Status.PENDING.value},
         "stranded": {"status__exact": Status.RUNNING.value},
     }.get(problem.kind)

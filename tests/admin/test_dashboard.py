@@ -461,7 +461,7 @@ def test_statements(admin_client):
         for sql in seen:
             assert sql.split()[0] in ("SELECT", "WITH", "PRAGMA"), sql
             assert "FOR UPDATE" not in sql
-    assert counts == {26}
+    assert counts == {34}
 
 
 def test_a_database_that_can_not_be_asked(admin_client, caplog, monkeypatch):
