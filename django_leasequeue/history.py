@@ -62,6 +62,7 @@ class Kind(StrEnum):
     SUPERSEDED = "superseded"
     EXPIRES = "expires"
     EXPIRED = "expired"
+    RESULT_NOT_STORED = "result_not_stored"
     SUCCEEDED = "succeeded"
     FAILED = "failed"
     CANCELLED = "cancelled"
@@ -258,9 +259,12 @@ def by_hand(job: Any) -> Iterator[Event]:
             yield Event(at, Kind.RELEASED, _released(data), data=data)
         elif kind == changes.EXPIRED:
             yield _expired(at)
+        elif kind == changes.RESULT_NOT_STORED:
+            sentence = _("Its result could not be stored.")
+            yield Event(at, Kind(kind), sentence, str(data.get("reason", "")), data)
         elif kind == changes.UNBLOCKED:
             yield Event(at, Kind.UNBLOCKED, _("The jobs that it follows have ended."))
-        elif kind == changes.CANCELLED and "predecessor" in data:
+        elif kind == changes.CANCELLED and data.keys() & {"predecessor", "group"}:
             yield Event(at, Kind.CANCELLED, cancelled_after(data), data=data)
         elif kind in _words():
             plain, with_name = _words()[kind]

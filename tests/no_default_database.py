@@ -59,6 +59,7 @@ def main(routed):
 
 def in_the_table(jobs):
     """Ask for the jobs that are there, and for one."""
+    from django_leasequeue import chain
     from django_leasequeue.models import Job, Queue, Schedule, Worker
     from tests.tasks import add
 
@@ -74,6 +75,11 @@ def in_the_table(jobs):
     assert late.cancel() and late.status == "cancelled"
     late.retry()
     assert late.status == "pending" and late.cancel()
+    predecessors = jobs.filter(pk=late.pk)
+    specs = chain(add.spec(1, 2), add.using(after=predecessors).spec(1, 2))
+    _, (last, _) = jobs.dispatch_many(specs)
+    single, _ = jobs.dispatch(add, [1, 2], after=predecessors)
+    assert last.why()[0].data["job"] == single.why()[0].data["job"] == late.pk
     queues = Queue.objects.using("other")
     assert queues.pause("mail") and queues.resume("mail")
     assert list(Worker.objects.using("other").live()) == []

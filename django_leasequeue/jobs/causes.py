@@ -44,6 +44,7 @@ class Kind(StrEnum):
     # It runs, or its lease is past
     RUNNING = "running"
     CANCEL_REQUESTED = "cancel_requested"
+    SUPERSEDED = "superseded"
     TIME_LIMIT = "time_limit"
     LEASE_PAST = "lease_past"
     # It has to start in time
@@ -185,6 +186,11 @@ def causes_of_ended(view: JobView) -> list[Cause]:
 
 def cancelled_after(failure: dict[str, Any]) -> str:
     """Return the sentence about a cancelled follower. `failure`: see changes.failure_before()."""
+    if "group" in failure:
+        sentence = _(
+            "Cancelled because a job of the group “%(group)s”, which it follows, was removed."
+        )
+        return sentence % failure
     match failure.get("status"):
         case Status.FAILED:
             sentence = _("Cancelled because job %(job)s, which it follows, has failed.")

@@ -8,16 +8,19 @@ dispatch locks the predecessor's row. Code that removes a row locks it first, an
 followers in a later statement, which sees each dispatch that had the lock before.
 """
 
+from collections import defaultdict
 from collections.abc import Iterable
 from functools import cache
 from typing import Any
 
-from django.db.models import OuterRef, Q, QuerySet, Subquery
+from django.db.models import Max, OuterRef, Q, QuerySet, Subquery
 from django.db.models.lookups import IsNull
 
 from django_leasequeue import db
 from django_leasequeue.exceptions import JobGone, UnknownTask
+from django_leasequeue.jobs import members
 from django_leasequeue.jobs.actions import RERUN_FOR, ROWS, batches
+from django_leasequeue.jobs.identity import identity_of
 from django_leasequeue.states import AWAITS_JOBS, FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import Place, PreparedJob
@@ -54,14 +57,20 @@ def store(
     """Store what the new followers of a batch wait for, in the transaction that inserts them.
 
     `jobs`: for each of `wanted`, its job or the holder of its dedup id. `new`: the places of the
-    jobs that were inserted. Raises JobGone for a predecessor that has no row.
+    jobs that were inserted. Raises JobGone for a predecessor that has no row, or whose id another
+    job has by now.
     """
     model, inserted, dependencies = table(rows).model, set(), []
+    identities: list[dict[str, Any]] = []
     for place in new:
         pk, follows = jobs[place].pk, wanted[place].follows
         inserted.add(pk)
         if follows is None:
             continue
+        identities += (
+            one if isinstance(one, dict) else identity_of(one)
+            for one in follows.instances
+        )
         named = dict.fromkeys(
             jobs[one.number].pk if isinstance(one, Place) else one
             for one in follows.predecessors
@@ -75,22 +84,30 @@ def store(
             )
     ids = {one.predecessor_id for one in dependencies} - {None} - inserted
     groups = {one.group for one in dependencies} - {None}
-    _lock_predecessors(rows, ids, groups, inserted)
+    members_of = _lock_predecessors(rows, ids, groups, inserted)
+    _check_identities(rows, identities)
+    for one in dependencies:
+        if one.group in members_of:
+            one.member_count = len(members_of[one.group])
+            one.last_member_id = members_of[one.group][-1]
     table(rows).bulk_create(dependencies, batch_size=ROWS)
     _store_waits(rows, {one.job_id for one in dependencies})
 
 
 def _lock_predecessors(
     rows: QuerySet[Any], ids: set[int], groups: set[str], inserted: set[int]
-) -> None:
-    """Lock the predecessors that retention could remove before this transaction commits."""
-    columns = rows.order_by().values_list("pk", "status", "task", "queue")
+) -> dict[str, list[int]]:
+    """Lock the predecessors that retention could remove before this transaction commits.
+
+    Returns the ascending ids of the members of each group that has any.
+    """
+    columns = rows.order_by().values_list("pk", "status", "task", "queue", "group")
     found = [row for some in batches(ids) for row in columns.filter(pk__in=some)]
     found += [row for group in groups for row in columns.filter(group=group)]
     is_kept_long = cache(_is_kept_long)
     safe = inserted | {
         pk
-        for pk, status, task, queue in found
+        for pk, status, task, queue, _ in found
         if status not in FINAL and is_kept_long(task, queue)
     }
     for some in batches(ids.union(pk for pk, *_ in found) - safe):
@@ -99,8 +116,26 @@ def _lock_predecessors(
             safe.update(db.lock_rows(keys))
     if gone := ids - safe:
         error = JobGone(min(gone))
-        error.add_note("Dispatch a follower in one transaction with its predecessors.")
+        error.add_note(
+            "Dispatch a follower in one transaction with its predecessors, or in one "
+            "dispatch_many() if they have a dedup id."
+        )
         raise error
+    members_of = defaultdict(list)
+    for pk, group in sorted({(row[0], row[-1]) for row in found}):
+        if group in groups and pk in safe:
+            members_of[group].append(pk)
+    return members_of
+
+
+def _check_identities(rows: QuerySet[Any], identities: list[dict[str, Any]]) -> None:
+    """Raise JobGone if another job has the id of a predecessor: see identity.py."""
+    expected = {(one["pk"], one["nonce"]) for one in identities if "nonce" in one}
+    found: set[tuple[int, int | None]] = set()
+    for some in batches({pk for pk, _ in expected}):
+        found.update(db.with_ids(rows, some).order_by().values_list("pk", "nonce"))
+    if gone := expected - found:
+        raise JobGone(min(pk for pk, _ in gone))
 
 
 def _is_kept_long(task: str, queue: str) -> bool:
@@ -153,6 +188,18 @@ def needed(rows: QuerySet[Any], ids: Iterable[int]) -> set[int]:
     return set(finished.filter(is_needed(rows)).values_list("pk", flat=True))
 
 
+def before_removal(rows: QuerySet[Any], ids: list[int]) -> set[int]:
+    """Return the locked jobs that must stay, and record the others as members of their groups."""
+    kept = needed(rows, ids)
+    going = db.with_ids(rows, set(ids) - kept, group__isnull=False).order_by()
+    newest = dict(going.values_list("group").annotate(Max("pk")))
+    followed = table(rows).filter(group__in=list(newest))
+    for group in set(followed.values_list("group", flat=True).distinct()):
+        theirs = table(rows).filter(group=group)
+        members.record(rows, theirs.exclude(last_member_id__gte=newest[group]))
+    return kept
+
+
 # Reading
 
 
@@ -162,6 +209,27 @@ def named_by(rows: QuerySet[Any], pk: int, most: int) -> list[int | str]:
     return [
         job or group for job, group in own.values_list("predecessor_id", "group")[:most]
     ]
+
+
+def cancelled_followers(
+    rows: QuerySet[Any], ids: Iterable[int], most: int
+) -> list[int]:
+    """Return the first cancelled jobs that follow these, directly or through cancelled jobs."""
+    is_cancelled = db.without_index(Q(job__status=Status.CANCELLED), using=rows.db)
+    cancelled = table(rows).filter(is_cancelled).values_list("job_id", flat=True)
+    stage, found = set(ids), set[int]()
+    seen = set(stage)
+    while stage and len(found) < most:
+        following = set[int]()
+        for some in batches(stage):
+            grouped = db.with_ids(rows, some, group__isnull=False).order_by()
+            groups = set(grouped.values_list("group", flat=True))
+            following.update(cancelled.filter(predecessor_id__in=some))
+            following.update(cancelled.filter(group__in=groups))
+        stage = following - seen
+        seen |= stage
+        found |= stage
+    return sorted(found)[:most]
 
 
 def followers_of(

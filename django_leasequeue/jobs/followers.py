@@ -9,17 +9,17 @@ Nothing is counted down. Each decision is read from the predecessors' rows, so a
 """
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from heapq import nsmallest
-from typing import Any
+from typing import Any, NamedTuple
 
-from django.db.models import Count, Max, Min, QuerySet
+from django.db.models import Count, Max, Min, Q, QuerySet
 
 from django_leasequeue import clock, db
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs import changes, dependencies
+from django_leasequeue.jobs import changes, dependencies, members
 from django_leasequeue.jobs.actions import batches
 from django_leasequeue.jobs.dependencies import FOLLOWERS, REMOVED, UNFINISHED
 from django_leasequeue.states import AWAITS_JOBS, Status
@@ -28,6 +28,8 @@ from django_leasequeue.states import AWAITS_JOBS, Status
 ROWS = 500
 # Seconds for which each of these is repeated after transient errors.
 RERUN_FOR = 5.0
+# Cancelled followers that are reported after a retry; a chain costs a query for each.
+MAX_LEFT_CANCELLED = 100
 _NO_SUCCESS = (Status.FAILED, Status.CANCELLED, REMOVED)
 
 
@@ -53,6 +55,13 @@ class Progress:
     first_left: int | None = None
     # Id and status of a predecessor because of which the follower is to be cancelled.
     failure: tuple[int, str] | None = None
+    # A group that has lost members, because of which the follower is to be cancelled.
+    incomplete_group: str | None = None
+
+    @property
+    def must_cancel(self) -> bool:
+        """Whether the follower can never start."""
+        return self.failure is not None or self.incomplete_group is not None
 
 
 def check(rows: QuerySet[Any], backlog: Backlog, seconds: float) -> int:
@@ -102,8 +111,8 @@ def _affected_by(rows: QuerySet[Any], ended: list[int]) -> set[int]:
     A success can't while the newest predecessor is unfinished. That one mostly ends last, so the
     rows of a large fan-in's other predecessors are not read again after each success.
     """
-    table, members = dependencies.table(rows), rows.order_by()
-    jobs = list(db.with_ids(members, ended).values_list("pk", "status", "group"))
+    table, unordered = dependencies.table(rows), rows.order_by()
+    jobs = list(db.with_ids(unordered, ended).values_list("pk", "status", "group"))
     succeeded = {pk for pk, status, _ in jobs if status == Status.SUCCEEDED}
 
     by_id = table.filter(predecessor_id__in=ended)
@@ -115,7 +124,7 @@ def _affected_by(rows: QuerySet[Any], ended: list[int]) -> set[int]:
 
     by_group = table.filter(group__in={group for *_, group in jobs} - {None})
     if followed := set(by_group.values_list("group", flat=True).distinct()):
-        theirs = members.filter(group__in=followed).values_list("group")
+        theirs = unordered.filter(group__in=followed).values_list("group")
         groups = _with_ended_newest(rows, theirs.annotate(Max("pk")))
         groups |= followed & {group for pk, _, group in jobs if pk not in succeeded}
         found.update(table.filter(group__in=groups).values_list("job_id", flat=True))
@@ -135,14 +144,25 @@ def progress_of(rows: QuerySet[Any], claims: dict[int, int]) -> dict[int, Progre
     named = list(
         dependencies.table(rows)
         .filter(job_id__in=list(claims))
-        .values_list("job_id", "even_if_failed", "group", "predecessor__status")
+        .values_list(
+            "job_id",
+            "even_if_failed",
+            "group",
+            "member_count",
+            "last_member_id",
+            "predecessor__status",
+        )
         .annotate(first=Min("predecessor_id"), count=Count("pk"))
     )
     of_group = _statuses_of(rows, {row[2] for row in named} - {None})
     found = {pk: Progress() for pk in claims}
-    for pk, even_if_failed, group, *own in named:
+    count_removed = cache(partial(_count_removed, rows, of_group))
+    for pk, even_if_failed, group, member_count, last_id, *own in named:
         progress = found[pk]
-        for stored, first, count in [own] if group is None else of_group[group]:
+        needs_all = member_count and not even_if_failed and not claims[pk]
+        if needs_all and count_removed(group, member_count, last_id):
+            progress.incomplete_group = group
+        for stored, first, count, *_ in [own] if group is None else of_group[group]:
             status = stored or REMOVED
             # Retention may have removed the predecessors of a follower that has run before.
             if status == Status.SUCCEEDED or (status == REMOVED and claims[pk]):
@@ -156,14 +176,48 @@ def progress_of(rows: QuerySet[Any], claims: dict[int, int]) -> dict[int, Progre
     return found
 
 
+class Stopped(NamedTuple):
+    """The followers that a retry has not resumed."""
+
+    # The first cancelled followers of the retried jobs that were not retried with them.
+    left_cancelled: list[int]
+    # Retried followers that are cancelled again, since a predecessor did not succeed.
+    cancelled_again: list[int]
+
+
+def stopped_after_retry(rows: QuerySet[Any], retried: Collection[int]) -> Stopped:
+    """Return the followers that stay cancelled although these jobs were retried."""
+    again: set[int] = set()
+    for some in batches(retried):
+        jobs = db.with_ids(rows, some).filter(dependencies.is_follower(rows))
+        progress = progress_of(rows, dict(jobs.order_by().values_list("pk", "claims")))
+        again.update(pk for pk, one in progress.items() if one.must_cancel)
+    left = dependencies.cancelled_followers(rows, retried, MAX_LEFT_CANCELLED)
+    return Stopped(left, sorted(again))
+
+
+def _count_removed(
+    rows: QuerySet[Any],
+    of_group: dict[str, list[Any]],
+    group: str,
+    member_count: int,
+    last_id: int,
+) -> int:
+    """Return members.count_removed(), without a query unless the group has grown."""
+    if any(newest > last_id for *_, newest in of_group[group]):
+        return members.count_removed(rows, group, member_count, last_id)
+    return max(0, member_count - sum(count for _, _, count, _ in of_group[group]))
+
+
 def _statuses_of(rows: QuerySet[Any], groups: set[str]) -> dict[str, list[Any]]:
-    """Return for each group (status, lowest id, count) of its jobs."""
+    """Return for each group (status, lowest id, count, highest id) of its jobs."""
     found = defaultdict(list)
     if groups:
-        members = rows.filter(group__in=groups).order_by()
-        statuses = members.values_list("group", "status")
+        statuses = (
+            rows.filter(group__in=groups).order_by().values_list("group", "status")
+        )
         with db.force_index(rows, "leasequeue_group"):
-            for group, *rest in statuses.annotate(Min("pk"), Count("pk")):
+            for group, *rest in statuses.annotate(Min("pk"), Count("pk"), Max("pk")):
                 found[group].append(rest)
     return found
 
@@ -173,31 +227,31 @@ def _decide(rows: QuerySet[Any], ids: list[int]) -> tuple[set[int], set[int], se
     waits = dependencies.waits(rows)
     listed = waits.filter(pk__in=ids, group=FOLLOWERS).values_list("pk", flat=True)
     waiting = set(listed)
-    columns = ("pk", "round", "blocked", "claims")
+    columns = ("pk", "blocked", "claims")
     jobs = list(db.with_ids(rows, waiting).order_by().values_list(*columns))
     progress = progress_of(
-        rows, {pk: claims for pk, _, blocked, claims in jobs if blocked == AWAITS_JOBS}
+        rows, {pk: claims for pk, blocked, claims in jobs if blocked == AWAITS_JOBS}
     )
     # With jobs that were cancelled or deleted as they waited: only their GroupWait is left.
     over = waiting - {
-        pk for pk, one in progress.items() if one.left and not one.failure
+        pk for pk, one in progress.items() if one.left and not one.must_cancel
     }
     if not over:
         return set(), set(), set()
-    failures = _describe_failures(rows, progress)
-    rounds = {pk: number for pk, number, *_ in jobs}
-    started, cancelled, done = set[int](), set[int](), over - rounds.keys()
-    links = _links_after(rows, set(failures))
-    for pk, predecessor in links.items():
-        failures[pk] = {**failures[predecessor], "predecessor": predecessor}
+    started, cancelled, done = set[int](), set[int](), over - {pk for pk, *_ in jobs}
+    links = _links_after(rows, {pk for pk, one in progress.items() if one.must_cancel})
     over |= links.keys()
     with db.write_transaction(rows):
-        write = partial(_end_waits, rows, rounds, failures, links)
-        for locked, changed in db.apart_if_refused(db.with_ids(rows, over), write):
-            done |= locked
-            started |= changed - failures.keys()
-            cancelled |= changed & failures.keys()
+        write = partial(_end_waits, rows, links)
+        for part in db.apart_if_refused(db.with_ids(rows, over), write):
+            started |= part.started
+            cancelled |= part.cancelled
+            done |= part.started | part.cancelled | part.not_waiting
         if done:
+            of_groups = dependencies.table(rows).filter(
+                db.without_index(Q(group__isnull=False), using=rows.db), job_id__in=done
+            )
+            members.record(rows, of_groups)
             db.delete(waits.filter(pk__in=done))
     return started, cancelled, over - done
 
@@ -218,56 +272,90 @@ def _links_after(rows: QuerySet[Any], failing: set[int]) -> dict[int, int]:
     return links
 
 
+class _EndedWaits(NamedTuple):
+    started: set[int]
+    cancelled: set[int]
+    # Followers that something else had started or cancelled.
+    not_waiting: set[int]
+
+
 def _end_waits(
-    rows: QuerySet[Any],
-    rounds: dict[int, int],
-    failures: dict[int, dict[str, Any]],
-    links: dict[int, int],
-    followers: QuerySet[Any],
-) -> tuple[set[int], set[int]]:
-    """Start or cancel these followers; return those that wait no more, and those changed here."""
-    columns = followers.order_by("pk").values_list("pk", "round", "blocked", NOW)
+    rows: QuerySet[Any], links: dict[int, int], followers: QuerySet[Any]
+) -> _EndedWaits:
+    """Lock these followers, read their predecessors again, and start or cancel them.
+
+    The first read took no lock, so a follower or a predecessor may have been retried since.
+    """
+    columns = followers.order_by("pk").values_list("pk", "blocked", "claims", NOW)
     locked = db.lock_available(columns)
-    still_blocked = {pk for pk, _, blocked, _ in locked if blocked == AWAITS_JOBS}
-    # A follower in another round was retried since its predecessors were read.
-    over = {pk for pk, number, *_ in locked if number == rounds.get(pk)} - links.keys()
+    waiting = {
+        pk: claims for pk, blocked, claims, _ in locked if blocked == AWAITS_JOBS
+    }
+    progress = progress_of(rows, waiting)
+    ready = {pk for pk, one in progress.items() if not one.left and not one.must_cancel}
+    facts = _confirm_failures(rows, progress)
     for pk, predecessor in links.items():
         # A link is cancelled only together with its predecessor.
-        if predecessor in over and {pk, predecessor} <= still_blocked:
-            over.add(pk)
-    waiting = over & still_blocked
+        if pk in waiting and predecessor in facts:
+            facts[pk] = {**facts[predecessor], "predecessor": predecessor}
     guard = {"status": Status.PENDING, "blocked": AWAITS_JOBS}
-    if ready := waiting - failures.keys():
+    if ready:
         event = changes.event(changes.UNBLOCKED, locked[0][-1])
         db.with_ids(rows, ready, **guard).update(
             blocked=changes.unblocked(), unblocked_at=db.DatabaseNow(), **event
         )
-    if facts := {pk: failures[pk] for pk in waiting - ready}:
+    if facts:
         events = changes.events_by_user(changes.CANCELLED, locked[0][-1], facts)
         db.with_ids(rows, facts, **guard).update(**changes.cancelled(), **events)
         changes.log_changes(rows.db, cancelled=facts)
-    return over, waiting
+    return _EndedWaits(ready, set(facts), {pk for pk, *_ in locked} - waiting.keys())
 
 
-def _describe_failures(
+def _confirm_failures(
     rows: QuerySet[Any], progress: dict[int, Progress]
 ) -> dict[int, dict[str, Any]]:
-    """Return the facts for the event of each follower that is to be cancelled."""
+    """Lock the unsuccessful predecessors; return the event's facts for each follower to cancel.
+
+    Without the lock, a retry of a whole chain could restart the predecessor, skip the follower
+    since it is still pending, and then see it cancelled. If a predecessor is locked already,
+    its followers are left for the next check.
+    """
     failures = {pk: one.failure for pk, one in progress.items() if one.failure}
-    inherited = _failures_behind(
-        rows, {pk for pk, status in failures.values() if status == Status.CANCELLED}
-    )
-    return {
+    ids = {job for job, status in failures.values() if status != REMOVED}
+    ended = db.with_ids(rows, ids, status__in=_NO_SUCCESS).order_by("pk")
+    locked = db.lock_available(ended.values_list("pk", "status", "events"))
+    confirmed = {(pk, status) for pk, status, _ in locked}
+    inherited = {
+        pk: failure
+        for pk, status, events in locked
+        if status == Status.CANCELLED and (failure := changes.failure_before(events))
+    }
+    # A failure further up the chain is no longer the cause once that job has been retried.
+    lasting = lasting_failures(rows, inherited)
+    of_groups = {
+        pk: {"group": one.incomplete_group, "status": REMOVED, "by": None}
+        for pk, one in progress.items()
+        if one.incomplete_group is not None
+    }
+    return of_groups | {
         pk: {
-            **(inherited.get(job) or {"job": job, "status": status}),
+            **(lasting.get(job) or {"job": job, "status": status}),
             "predecessor": job,
             "by": None,  # not the request or command that happens to look
         }
         for pk, (job, status) in failures.items()
+        if status == REMOVED or (job, status) in confirmed
     }
 
 
-def _failures_behind(rows: QuerySet[Any], ids: Iterable[int]) -> dict[int, Any]:
-    """Return for these cancelled jobs the failure further up their chain, if there was one."""
-    events = db.with_ids(rows, ids).order_by().values_list("pk", "events")
-    return {pk: changes.failure_before(text) for pk, text in events}
+def lasting_failures(
+    rows: QuerySet[Any], failures: dict[int, dict[str, Any]]
+) -> dict[int, dict[str, Any]]:
+    """Return the failures whose job still has the recorded status: see changes.failure_before()."""
+    ids = {one["job"] for one in failures.values() if isinstance(one["job"], int)}
+    statuses = dict(db.with_ids(rows, ids).order_by().values_list("pk", "status"))
+    return {
+        pk: one
+        for pk, one in failures.items()
+        if statuses.get(one["job"], REMOVED) == one["status"]
+    }

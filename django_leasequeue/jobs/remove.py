@@ -126,7 +126,7 @@ def _walk(rows: QuerySet[Any], stretch: _Stretch, bound: _Place) -> Iterator[int
     """Remove, step by step, the removable rows up to the bound; yield how many in each step."""
     # A job that was retried has another status, or has finished again since.
     condition = Q(status=stretch.status, finished_at__lte=bound[0], rerun=False)
-    needed = partial(dependencies.needed, rows)
+    keep = partial(dependencies.before_removal, rows)
     last: _Place | None = None
     while True:
         with db.force_index(rows, _INDEX):
@@ -134,7 +134,7 @@ def _walk(rows: QuerySet[Any], stretch: _Stretch, bound: _Place) -> Iterator[int
         step = [row for row in step if row[:2] <= bound]
         ids = sorted(pk for _, pk, is_free in step if is_free)
         free = condition & no_window_lasts()
-        yield len(db.remove(rows, ids, free, PRUNE_RERUN_FOR, needed)) if ids else 0
+        yield len(db.remove(rows, ids, free, PRUNE_RERUN_FOR, keep)) if ids else 0
         if len(step) < PRUNE_ROWS:
             return
         last = step[-1][:2]
@@ -200,7 +200,8 @@ def _remove(rows: QuerySet[Any], ids: list[int]) -> RemoveResult:
     keyed = waiting.filter(concurrency_key__isnull=False).order_by()
     keys = dict(keyed.values_list("pk", "concurrency_key"))
     free = Q(status__in=_REMOVABLE) & no_window_lasts()
-    removed = db.remove(rows, ids, free, RERUN_FOR, partial(dependencies.needed, rows))
+    keep = partial(dependencies.before_removal, rows)
+    removed = db.remove(rows, ids, free, RERUN_FOR, keep)
     # Other jobs of the key may have waited for these to try first.
     slots.freed_on_commit(rows, Counter(keys[pk] for pk in removed if pk in keys))
     others = set(ids) - removed

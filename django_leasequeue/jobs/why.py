@@ -14,7 +14,7 @@ from django.utils.translation import ngettext
 from django_leasequeue import db
 from django_leasequeue.clock import local_time, span
 from django_leasequeue.concurrency import lines, read_limits, slots
-from django_leasequeue.jobs import followers
+from django_leasequeue.jobs import changes, followers
 from django_leasequeue.jobs.causes import (
     Cause,
     JobView,
@@ -25,6 +25,7 @@ from django_leasequeue.jobs.causes import (
     last_error,
     read_view,
 )
+from django_leasequeue.jobs.dependencies import REMOVED
 from django_leasequeue.states import (
     AWAITS_JOBS,
     AWAITS_SLOT,
@@ -56,7 +57,7 @@ def why(rows: QuerySet[Any], pk: Any) -> list[Cause]:
         return [_gone(rows, pk)]
     status = view.row["status"]
     if status in FINAL:
-        return causes_of_ended(view)
+        return _outdated_failure(view) or causes_of_ended(view)
     if status == Status.RUNNING:
         return causes_of_running(view)
     if status == Status.PENDING:
@@ -73,6 +74,37 @@ def _gone(rows: QuerySet[Any], pk: Any) -> Cause:
     )
     data = {"job": pk, "database": rows.db}
     return Cause(Kind.GONE, sentence % data, data)
+
+
+def _outdated_failure(view: JobView) -> list[Cause]:
+    """Return what stops a cancelled follower now, if the job to blame has changed since."""
+    row = view.row
+    failure = changes.failure_before(row["events"])
+    if row["status"] != Status.CANCELLED or failure is None:
+        return []
+    if followers.lasting_failures(view.rows, {row["id"]: failure}):
+        return []
+    [progress] = followers.progress_of(view.rows, {row["id"]: row["claims"]}).values()
+    obstacle, status = progress.failure or (None, None)
+    past = _(
+        "It was cancelled because job %(job)s did not succeed, but that job has since been "
+        "retried or removed."
+    )
+    if status == REMOVED or progress.incomplete_group is not None:
+        advice = _("It can't be resumed, since a job that it follows was removed.")
+    elif obstacle is None:
+        advice = _("Retry this job to resume it.")
+    elif status == Status.FAILED:
+        advice = _(
+            "It follows job %(obstacle)s, which has failed: retry them together."
+        )
+    else:
+        advice = _(
+            "It follows job %(obstacle)s, which is cancelled: retry them together."
+        )
+    [cause] = causes_of_ended(view)
+    data = cause.data | {"obstacle": obstacle}
+    return [Cause(Kind.CANCELLED, f"{past} {advice}" % data, data)]
 
 
 # Pending: it waits for its time, its queue, a slot, a group, a worker, or its turn
@@ -112,7 +144,7 @@ def _later(row: dict[str, Any]) -> Cause:
     wait = (row["run_at"] - row["now"]).total_seconds()
     words = {"at": local_time(row["run_at"]), "in": span(wait)}
     error = last_error(row["errors"])
-    if not row["claims"] or not _is_of_last_run(row, error["at"]):
+    if not _awaits_retry(row, error["at"]):
         sentence = _("It is due later: at %(at)s, in %(in)s.")
         return Cause(Kind.DUE_LATER, sentence % words, data)
     words["error"] = in_short(error)
@@ -131,6 +163,16 @@ def _later(row: dict[str, Any]) -> Cause:
         "%(error)s"
     )
     return Cause(Kind.RETRY_LATER, sentence % words, data)
+
+
+def _awaits_retry(row: dict[str, Any], error_at: str) -> bool:
+    """Whether the latest run of the job's present round has ended with an error."""
+    if not row["claims"] or not _is_of_last_run(row, error_at):
+        return False
+    last = row["errors"][-1]
+    if "times" in last:  # such an error uses up no attempt
+        return last.get("round", row["round"]) == row["round"]
+    return row["attempts"] > 0 and "death" not in last
 
 
 def _is_of_last_run(row: dict[str, Any], at: str) -> bool:
@@ -254,11 +296,21 @@ def _awaits_jobs(view: JobView) -> list[Cause]:
         return []
     [found] = followers.progress_of(view.rows, {row["id"]: row["claims"]}).values()
     failed = found.failure and found.failure[0]
-    data = {"left": found.left, "job": found.first_left, "failed": failed}
+    data: dict[str, Any] = {
+        "left": found.left,
+        "job": found.first_left,
+        "failed": failed,
+    }
     if failed:
         sentence = _(
             "It follows job %(failed)s, which did not succeed. The next worker to check will "
             "cancel it."
+        )
+    elif found.incomplete_group is not None:
+        data["group"] = found.incomplete_group
+        sentence = _(
+            "A job of the group “%(group)s”, which it follows, was removed. The next worker to "
+            "check will cancel it."
         )
     elif found.left:
         sentence = ngettext(
@@ -388,6 +440,7 @@ def causes_of_running(view: JobView) -> list[Cause]:
         return [
             Cause(Kind.RUNNING, held % words, data),
             *_cancel_requested(view),
+            *_superseded(row),
             *_time_limit(row),
         ]
     past = _(
@@ -397,6 +450,7 @@ def causes_of_running(view: JobView) -> list[Cause]:
     return [
         Cause(Kind.LEASE_PAST, past % words, data),
         *_cancel_requested(view),
+        *_superseded(row),
         *causes_of_no_worker(view),
     ]
 
@@ -411,6 +465,17 @@ def _time_limit(row: dict[str, Any]) -> list[Cause]:
     sentence = _("Its run has a time limit of %(seconds)s s.")
     words = {"seconds": f"{seconds:.12g}"}
     return [Cause(Kind.TIME_LIMIT, sentence % words, {"seconds": seconds})]
+
+
+def _superseded(row: dict[str, Any]) -> list[Cause]:
+    if row["superseded_by"] is None:
+        return []
+    sentence = _(
+        "Job %(job)s has superseded it. This run goes on, but if the job would return to the "
+        "queue, it is cancelled instead of retried."
+    )
+    data = {"job": row["superseded_by"]}
+    return [Cause(Kind.SUPERSEDED, sentence % data, data)]
 
 
 def _cancel_requested(view: JobView) -> list[Cause]:

@@ -1,10 +1,12 @@
 """The option `after` of a dispatch: what it may name, its check, and chain()."""
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import cache, partial
 from graphlib import CycleError, TopologicalSorter
 from typing import Any
 
+from django.db import router
 from django.db.models import Model, QuerySet
 
 from django_leasequeue.tasks.job_spec import (
@@ -18,29 +20,55 @@ from django_leasequeue.tasks.job_spec import (
 _IDS = range(1, 2**63)
 
 
+class _ChainedAfter(list[Any]):
+    """The `after` that chain() gives a spec. It lets an outer chain() recognise an inner one."""
+
+    # The specs of the stage before, which are the first items of the list.
+    stage: Sequence[JobSpec] = ()
+    # The specs of which this one is a copy.
+    originals: Sequence[JobSpec] = ()
+
+
 def chain(*stages: JobSpec | Sequence[JobSpec]) -> list[JobSpec]:
     """Return specs for `dispatch_many` in which each stage follows the stage before it.
 
     A stage is a spec, or a list of specs whose jobs run side by side. An empty list is skipped.
+    A chain within a stage is joined by its first and its last stage.
     """
     specs: list[JobSpec] = []
     previous: list[JobSpec] = []
     # Specs are immutable, so they are copied. An `after` that names one then means its copy.
     copies: dict[int, JobSpec] = {}
     for stage in stages:
-        current = []
+        current: list[JobSpec] = []
+        # By identity: the specs of this stage, and those of them that an inner chain continues.
+        in_stage: set[int] = set()
+        continued: set[int] = set()
         for spec in _listed(stage):
             if not isinstance(spec, JobSpec):
                 raise TypeError(
                     f"chain() takes specs and lists of specs, not {type(spec).__name__}: create "
                     "one with task.spec(...)."
                 )
-            own = [copies.get(id(one), one) for one in _listed(spec.after)]
-            copy = spec._replace(after=[*previous, *own]) if previous else spec
-            copies[id(spec)] = copy
+            inner = (
+                spec.after if isinstance(spec.after, _ChainedAfter) else _ChainedAfter()
+            )
+            inner_stage = [
+                copies[id(one)] for one in inner.stage if id(one) in in_stage
+            ]
+            continued.update(map(id, inner_stage))
+            originals = [spec, *inner.originals]
+            copy = spec
+            if previous:
+                own = [copies.get(id(one), one) for one in _listed(spec.after)]
+                after = _ChainedAfter(own if inner_stage else [*previous, *own])
+                after.stage, after.originals = inner_stage or previous, originals
+                copy = spec._replace(after=after)
+            copies.update(dict.fromkeys(map(id, originals), copy))
+            in_stage.add(id(spec))
             current.append(copy)
         specs += current
-        previous = current or previous
+        previous = [one for one in current if id(one) not in continued] or previous
     return specs
 
 
@@ -53,10 +81,11 @@ def prepare_followers(
     """
     # By identity: two equal specs are two jobs.
     earlier: defaultdict[int, list[Place]] = defaultdict(list)
+    # Many specs may share one queryset.
+    read = cache(partial(_read_from_primary, using=using))
     for number, (spec, job) in enumerate(zip(specs, prepared, strict=True)):
         try:
-            job.follows = _follows(spec, earlier, using)
-            _refuse_superseding(job, prepared)
+            job.follows = _follows(spec, earlier, read, using)
         except (TypeError, ValueError) as error:
             if len(specs) > 1:
                 error.add_note(
@@ -64,27 +93,19 @@ def prepare_followers(
                 )
             raise
         earlier[id(spec)].append(Place(number))
-    if any(spec.group is not None for spec in specs):
-        _refuse_cycles(specs, prepared)
+    _refuse_superseding(prepared, _in_order(specs, prepared))
 
 
-def _refuse_superseding(job: PreparedJob, prepared: list[PreparedJob]) -> None:
-    """Raise ValueError if the job would cancel a predecessor of its own batch."""
-    if not job.supersedes or job.follows is None:
-        return
-    key = job.values["concurrency_key"]
-    places = [one for one in job.follows.predecessors if isinstance(one, Place)]
-    if any(prepared[one.number].values["concurrency_key"] == key for one in places):
-        raise ValueError(
-            f"This job would supersede a job that it follows: both have the key {key!r}. "
-            "Use supersedes=True only for the first job of a chain."
-        )
+def _in_order(specs: list[JobSpec], prepared: list[PreparedJob]) -> list[Any]:
+    """Return the batch's places and groups, each after those that it waits for.
 
-
-def _refuse_cycles(specs: list[JobSpec], prepared: list[PreparedJob]) -> None:
-    """Raise ValueError if jobs of the batch wait for each other. Only groups make that possible."""
+    Raises ValueError if jobs wait for each other. Only groups make that possible.
+    """
+    if all(spec.group is None for spec in specs):
+        return list(map(Place, range(len(specs))))
     waits: TopologicalSorter[int | str | Place] = TopologicalSorter()
     for number, (spec, job) in enumerate(zip(specs, prepared, strict=True)):
+        waits.add(Place(number))
         if spec.group is not None:
             waits.add(spec.group, Place(number))
         if job.after_group is not None:
@@ -92,7 +113,7 @@ def _refuse_cycles(specs: list[JobSpec], prepared: list[PreparedJob]) -> None:
         if job.follows is not None:
             waits.add(Place(number), *job.follows.predecessors)
     try:
-        waits.prepare()
+        return list(waits.static_order())
     except CycleError as error:
         label = next(one for one in error.args[1] if isinstance(one, str))
         raise ValueError(
@@ -101,8 +122,61 @@ def _refuse_cycles(specs: list[JobSpec], prepared: list[PreparedJob]) -> None:
         ) from None
 
 
+def _refuse_superseding(prepared: list[PreparedJob], order: list[Any]) -> None:
+    """Raise ValueError if a job would be cancelled because its workflow supersedes itself.
+
+    That is so if a job and a later one that supersedes it are both among the job itself and its
+    direct and indirect predecessors. One workflow of a batch may supersede another.
+    """
+    superseding = _superseding(prepared)
+    contested = {prepared[number].values["concurrency_key"] for number in superseding}
+    if not contested:
+        return
+    # For a place or a group, by key: the first job with that key that it depends on, and the last
+    # one that supersedes, or -1.
+    spans: defaultdict[Any, dict[str, tuple[int, int]]] = defaultdict(dict)
+
+    def extend(node: Any, more: dict[str, tuple[int, int]]) -> None:
+        for key, (first, last) in more.items():
+            known = spans[node].get(key, (first, last))
+            spans[node][key] = min(first, known[0]), max(last, known[1])
+
+    for place in (one for one in order if isinstance(one, Place)):
+        job, number = prepared[place.number], place.number
+        if (key := job.values["concurrency_key"]) in contested:
+            extend(place, {key: (number, number if number in superseding else -1)})
+        if job.follows is not None and not job.follows.even_if_failed:
+            for predecessor in job.follows.predecessors:
+                extend(place, spans[predecessor])
+        for key, (first, last) in spans[place].items():
+            if first < last:
+                raise ValueError(
+                    f"Spec {last} of dispatch_many would supersede spec {first} and thereby "
+                    f"cancel its own workflow: both have the key {key!r}. Use supersedes=True "
+                    "only for the first job of a chain."
+                )
+        if job.values["group"] is not None:
+            extend(job.values["group"], spans[place])
+
+
+def _superseding(prepared: list[PreparedJob]) -> set[int]:
+    """Return the numbers of the jobs that supersede an earlier job of the batch."""
+    found, keys, dedup_ids = set(), set(), set()
+    for number, job in enumerate(prepared):
+        is_duplicate = job.key is not None and job.key in dedup_ids
+        key = job.values["concurrency_key"]
+        if job.supersedes and key in keys and not is_duplicate:
+            found.add(number)
+        keys.add(key)
+        dedup_ids.add(job.key)
+    return found
+
+
 def _follows(
-    spec: JobSpec, earlier: dict[int, list[Place]], using: str
+    spec: JobSpec,
+    earlier: dict[int, list[Place]],
+    read: Callable[[Any], list[Any]],
+    using: str,
 ) -> Follows | None:
     if spec.after is not None and spec.after_group is not None:
         raise ValueError(
@@ -110,7 +184,11 @@ def _follows(
             "job and a group."
         )
     predecessors: list[int | str | Place] = []
+    instances = []
+    named = []
     for one in _listed(spec.after):
+        named += read(one) if isinstance(one, QuerySet) else [one]
+    for one in named:
         if isinstance(one, JobSpec):
             if id(one) not in earlier:
                 raise ValueError(
@@ -126,22 +204,45 @@ def _follows(
                 )
             predecessors.append(one.label)
         else:
-            predecessors.append(_job_id(one, using))
-    return Follows(predecessors, bool(spec.even_if_failed)) if predecessors else None
+            job = getattr(one, "job", one) if isinstance(one, tuple) else one
+            predecessors.append(_job_id(job, using))
+            if isinstance(job, Model):
+                instances.append(job)
+            elif identity := getattr(
+                job, "job_identity", None
+            ):  # a result of enqueue()
+                instances.append(identity)
+    if not predecessors:
+        return None
+    return Follows(predecessors, bool(spec.even_if_failed), instances)
+
+
+def _read_from_primary(jobs: QuerySet[Any], using: str) -> list[Any]:
+    """Evaluate a queryset where its rows are written: a replica may lack some of them."""
+    cached = jobs._result_cache
+    if cached and all(
+        isinstance(one, Model) and one._state.db == using for one in cached
+    ):
+        return list(cached)
+    alias = jobs._db  # type: ignore[attr-defined]
+    if alias != using:
+        # Without a router, the hint keeps a queryset of another database there.
+        hint = jobs.model()
+        hint._state.db = alias
+        alias = router.db_for_write(jobs.model, instance=hint)
+    return list(jobs.using(alias))
 
 
 def _listed(value: Any) -> list[Any]:
     if value is None:
         return []
     # A JobSpec and a Dispatch are named tuples, but each means one job.
-    is_many = isinstance(value, list | QuerySet) or type(value) is tuple
+    is_many = isinstance(value, list) or type(value) is tuple
     return list(value) if is_many else [value]
 
 
 def _job_id(value: Any, using: str) -> int:
-    """Return the id of a Job, of a Dispatch or of a result of enqueue(), or the id itself."""
-    if isinstance(value, tuple):
-        value = getattr(value, "job", value)
+    """Return the id of a Job or of a result of enqueue(), or the id itself."""
     if isinstance(value, Model) and _is_job(value):
         _check_database(value, using)
         value = value.pk

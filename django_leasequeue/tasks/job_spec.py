@@ -123,6 +123,8 @@ class Follows(NamedTuple):
 
     predecessors: list[int | str | Place]
     even_if_failed: bool
+    # The Job objects behind the ids, or their identities: see jobs/identity.py.
+    instances: Sequence[Any] = ()
 
 
 @dataclass(slots=True)

@@ -141,7 +141,31 @@ def test_chains_fan_out_and_in_inside_the_transaction_of_a_test(collect):
         chain(add.spec(1, 0), [], [collect.spec(), *inner], collect.spec())
     )
     run_jobs()
-    assert row(last)["result"] == [[1], 2, [1, 2]]
+    assert row(last)["result"] == [[1], [2]]
+
+
+@pytest.mark.parametrize(
+    "nested",
+    [
+        lambda a, b, c, d: chain(chain(a, b), c, d),
+        lambda a, b, c, d: chain(a, chain(b, c), d),
+        lambda a, b, c, d: chain(chain(a, b), chain(c, d)),
+        lambda a, b, c, d: chain(a, chain(chain(b, c), d)),
+        lambda a, b, c, d: chain(chain(a), [*chain(b, chain(c, d))]),
+    ],
+)
+@pytest.mark.django_db(transaction=False)
+def test_a_nested_chain_equals_the_flat_one(nested):
+    a, b = add.spec(1, 0), add.spec(2, 0)
+    stages = a, b, [add.spec(3, 0), add.spec(4, 0)], add.using(after=b).spec(5, 0)
+
+    def edges(specs):
+        assert type(specs) is list
+        pks = [job.pk for job in dispatch(specs)]
+        named = Dependency.objects.filter(job__in=pks).order_by("pk")
+        return [(pks.index(one.job_id), pks.index(one.predecessor_id)) for one in named]
+
+    assert edges(nested(*stages)) == edges(chain(*stages))
 
 
 @pytest.mark.parametrize(
@@ -355,6 +379,76 @@ def test_wrong_options_store_nothing(options, error, message):
 def test_a_chain_that_could_never_run_is_refused(first, second, message):
     with pytest.raises(ValueError, match=message):
         dispatch(chain(add.using(**first).spec(1, 2), add.using(**second).spec(1, 2)))
+
+
+def indexing(**options):
+    key = Concurrency("k", supersedes=True)
+    return add.using(concurrency=key, **options).spec(1, 2)
+
+
+@pytest.mark.parametrize(
+    "specs",
+    [
+        lambda: chain(indexing(), add.spec(1, 2), indexing()),
+        lambda: chain([indexing(), indexing()], add.spec(1, 2)),
+        lambda: [indexing(group="g"), indexing(after=Group("g"))],
+        lambda: [indexing(after=Group("g")), indexing(group="g")],
+        lambda: [
+            add.using(after=Group("g")).spec(1, 2),
+            *chain(indexing(), add.using(group="g").spec(1, 2)),
+            indexing(group="g"),
+        ],
+    ],
+)
+@pytest.mark.django_db(transaction=False)
+def test_a_workflow_that_supersedes_itself_is_refused(specs):
+    with pytest.raises(ValueError, match="would supersede spec"):
+        dispatch(specs())
+    assert not Job.objects.exists()
+
+
+@pytest.mark.parametrize(
+    "specs",
+    [
+        lambda: chain(indexing(), add.using(concurrency="k").spec(1, 2)),
+        lambda: chain(indexing(), add.spec(1, 2)) + chain(indexing(), add.spec(1, 2)),
+        lambda: chain([indexing(dedup="a"), indexing(dedup="a")], add.spec(1, 2)),
+        lambda: chain(
+            [indexing(), indexing()], add.using(even_if_failed=True).spec(1, 2)
+        ),
+    ],
+)
+def test_superseding_that_lets_the_last_job_run_is_accepted(specs):
+    *_, last = dispatch(specs())
+    run_jobs()
+    assert state(last) == "succeeded"
+
+
+@pytest.mark.parametrize("form", ["job", "dispatch", "queryset", "list"])
+@pytest.mark.django_db(transaction=False)
+def test_a_stranger_with_the_id_of_a_predecessor_is_not_followed(form):
+    old = add.dispatch(1, 2)
+    jobs = Job.objects.filter(pk=old.job.pk)
+    forms = {
+        "job": old.job,
+        "dispatch": old,
+        "queryset": jobs,
+        "list": [old.job.pk, *jobs],
+    }
+    follow(forms[form]).cancel()
+    jobs.all().update(nonce=old.job.nonce + 1)
+    with pytest.raises(JobGone):
+        follow(forms[form])
+    with pytest.raises(JobGone):
+        dispatch(chain(add.spec(1, 2), add.using(after=forms[form]).spec(1, 2)))
+    assert Job.objects.count() == 2
+
+
+@pytest.mark.django_db(databases=["default", "other"])
+def test_a_queryset_of_another_database_is_refused():
+    JobFactory(using="other")
+    with pytest.raises(ValueError, match="of database 'other'"):
+        follow(Job.objects.using("other").all())
 
 
 def test_wrong_groups_stages_and_databases():

@@ -15,7 +15,7 @@ from django_leasequeue.jobs import changes, why
 from django_leasequeue.jobs.causes import Cause, Kind, read_view
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.models.worker import LIVE_FOR
-from django_leasequeue.outcomes import RetryLater, Snoozed
+from django_leasequeue.outcomes import Failed, RetryLater, Snoozed
 from django_leasequeue.states import LIMITED
 from django_leasequeue.testing import moving_clock
 from django_leasequeue.worker.supervisor.keeper import BEAT_EVERY
@@ -182,6 +182,23 @@ def test_running_with_a_time_limit(settings, task, of_job, seconds):
     sentence = f"Its run has a time limit of {seconds} s."
     limit = Cause(Kind.TIME_LIMIT, sentence, {"seconds": seconds})
     assert others == ([limit] if seconds else [])
+
+
+@pytest.mark.parametrize("state", ["leased", "expired"])
+def test_running_and_superseded(state):
+    cause = causes(JobFactory(**{state: True}, superseded_by=7))[1]
+    assert (cause.kind, cause.data) == (Kind.SUPERSEDED, {"job": 7})
+    assert "cancelled instead of retried" in str(cause)
+
+
+def test_a_job_that_is_delayed_in_a_new_round_awaits_no_retry():
+    job = JobFactory(max_attempts=1)
+    [held] = claim()
+    error = {**ERROR, "at": (held.claimed_at + timedelta(seconds=1)).isoformat()}
+    Job.objects.settle([(held, Failed(error))])
+    job.retry()
+    Job.objects.all().change(delay=900)
+    assert causes(job)[0].kind is Kind.DUE_LATER
 
 
 def test_lease_past(worker):

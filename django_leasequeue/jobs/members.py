@@ -1,0 +1,56 @@
+"""Detect that jobs were removed from a group that a follower depends on.
+
+A follower of a group has one Dependency row, whatever the group's size, so a removed member
+leaves no trace by itself. The row therefore records how many members the group has had, and their
+highest id. Fewer rows up to that id mean that members are gone, whoever has deleted them.
+
+The dispatch records the members. Later ones are recorded when the follower's wait ends, and before
+a job of the group is removed.
+"""
+
+from collections import defaultdict
+from typing import Any
+
+from django.db.models import Count, Max, Q, QuerySet
+
+from django_leasequeue import db
+from django_leasequeue.jobs.actions import batches
+
+
+def count_removed(
+    rows: QuerySet[Any], group: str, member_count: int | None, last_id: int | None
+) -> int:
+    """Return how many of the members that a Dependency has recorded are gone."""
+    if not member_count:
+        return 0
+    with db.force_index(rows, "leasequeue_group"):
+        left = rows.filter(group=group, pk__lte=last_id).count()
+    return max(0, member_count - left)
+
+
+def record(rows: QuerySet[Any], dependencies: QuerySet[Any]) -> None:
+    """Add the present members of their groups to these dependencies, in the open transaction."""
+    columns = ("pk", "group", "member_count", "last_member_id")
+    alike: defaultdict[tuple[Any, ...], list[int]] = defaultdict(list)
+    for pk, *recorded in dependencies.values_list(*columns):
+        alike[tuple(recorded)].append(pk)
+    table = dependencies.model._base_manager.using(rows.db)
+    for (group, count, last_id), ids in alike.items():
+        with db.force_index(rows, "leasequeue_group"):
+            now = rows.filter(group=group).aggregate(
+                known=Count("pk", filter=Q(pk__lte=last_id or 0)),
+                total=Count("pk"),
+                newest=Max("pk"),
+            )
+        # Members that are gone already stay in the count.
+        new_count = now["total"] + max(0, (count or 0) - now["known"])
+        if new_count == (count or 0):
+            continue
+        new_last_id = max(now["newest"], last_id or 0)
+        for some in batches(ids):
+            # A locked row is being recorded or deleted by another transaction.
+            same = db.with_ids(table, some, member_count=count, last_member_id=last_id)
+            free = db.lock_available(same.order_by("pk").values_list("pk", flat=True))
+            db.with_ids(table, free).update(
+                member_count=new_count, last_member_id=new_last_id
+            )
