@@ -145,10 +145,10 @@ RETRY = JobAction(
             "count",
         ),
         "conflicts": ngettext_lazy(
-            "%(count)d job was not changed, since another has its dedup id by now: "
-            "%(jobs)s.",
+            "%(count)d job was not changed, since another has its dedup id by now, or a "
+            "predecessor's: %(jobs)s.",
             "%(count)d jobs were not changed, since others have their dedup ids by "
-            "now: %(jobs)s.",
+            "now, or a predecessor's: %(jobs)s.",
             "count",
         ),
         "unfinished": ngettext_lazy(

@@ -8,6 +8,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import chain
 from typing import Any
 
 from django.contrib import admin, messages
@@ -48,6 +49,7 @@ from django_leasequeue.admin.base import (
 )
 from django_leasequeue.admin.change_form import ChangeForm
 from django_leasequeue.admin.job_search import LARGEST_ID
+from django_leasequeue.jobs import followers, retry
 from django_leasequeue.jobs.actions import batches
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
@@ -325,10 +327,12 @@ class ActingAdmin(ReadOnlyAdmin):
         options = {} if form is None else form.wanted
         if verb.of_this_run:
             options["claims"] = claims(request.POST.get("runs", ""))
-        for some in batches(ids):
+        table = Job.objects.using(alias)
+        parts = retry.parts_of(table, ids) if verb is RETRY else list(batches(ids))
+        for number, some in enumerate(parts):
             rows = self.get_queryset(request).using(alias).order_by()
             jobs = {job.pk: job for job in rows.filter(pk__in=some).only("task")}
-            chosen = Job.objects.using(alias).filter(pk__in=[*jobs])
+            chosen = table.filter(pk__in=[*jobs])
             try:
                 with dispatched_by(of_admin(request)):
                     part = verb.do(chosen, **options)
@@ -336,7 +340,7 @@ class ActingAdmin(ReadOnlyAdmin):
                 if transaction.get_connection(alias).in_atomic_block:
                     raise
                 logger.exception("Not all jobs could be changed (%s).", verb.name)
-                total["refused"] = dict.fromkeys(pk for pk in ids if pk >= some[0])
+                total["refused"] = dict.fromkeys(chain(*parts[number:]))
                 break
             part.setdefault("gone", {}).update(dict.fromkeys(set(some) - jobs.keys()))
             for kind, of_kind in part.items():
@@ -348,7 +352,26 @@ class ActingAdmin(ReadOnlyAdmin):
                         user.pk, changed, verb.flag, change_message=text
                     )
         self._tell(request, verb, total)
+        if "retried" in total and "refused" not in total:
+            stopped = followers.stopped_after_retry(table, total["retried"])
+            self._report_stopped(request, stopped)
         return total
+
+    def _report_stopped(self, request: HttpRequest, stopped: followers.Stopped) -> None:
+        """Name the followers that a retry has not resumed."""
+        again = _(
+            "Cancelled again, since a job that they follow did not succeed: %(jobs)s."
+        )
+        left = _(
+            "These followers stay cancelled unless you run them again too: %(jobs)s."
+        )
+        for text, ids in (
+            (again, stopped.cancelled_again),
+            (left, stopped.left_cancelled),
+        ):
+            if ids:
+                jobs = ", ".join(map(str, ids[:NAMED])) + (" …" if ids[NAMED:] else "")
+                self.message_user(request, text % {"jobs": jobs}, messages.WARNING)
 
     def _tell(self, request: HttpRequest, verb: JobAction, total: Changed) -> None:
         for kind, answer in verb.answers.items():

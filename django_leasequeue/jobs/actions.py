@@ -17,14 +17,18 @@ from django_leasequeue.states import TRANSITIONS
 ROWS = 500
 # Seconds for which one such transaction is repeated through passing trouble.
 RERUN_FOR = 10.0
-Result = TypeVar("Result", bound=tuple[set[int], ...])
+Result = TypeVar("Result", bound=tuple[set[int] | dict[int, Any], ...])
 
 
 def batches(ids: Iterable[int]) -> Iterator[list[int]]:
     """Yield the ids in ascending order, as many at a time as one transaction changes."""
-    ordered = sorted(ids)
-    for start in range(0, len(ordered), ROWS):
-        yield ordered[start : start + ROWS]
+    return batches_in_order(sorted(ids))
+
+
+def batches_in_order(ids: list[int]) -> Iterator[list[int]]:
+    """Yield the ids in their given order, as many at a time as one transaction changes."""
+    for start in range(0, len(ids), ROWS):
+        yield ids[start : start + ROWS]
 
 
 def in_batches(
@@ -45,7 +49,7 @@ def in_batches(
 def add(done: Result, part: Result) -> None:
     """Add the ids of each field of one result to another."""
     for ids, more in zip(done, part, strict=True):
-        ids.update(more)
+        ids.update(more)  # type: ignore[arg-type]
 
 
 class Told(NamedTuple):
@@ -103,9 +107,13 @@ RETRY = Action(
     "retry",
     {
         "retried": Told("To run again", "To run again."),
-        "conflicts": Told("another job has their dedup id by now"),
+        "conflicts": Told("another job has their dedup id by now, or a predecessor's"),
         "unfinished": Told("they wait or run"),
         **_OTHERS,
+        "busy": Told(
+            "somebody has them locked, or their dedup id or a predecessor; try again",
+            key="locked",
+        ),
     },
 )
 RUN_NOW = Action(

@@ -3,12 +3,17 @@
 A retried job keeps its dedup id. If another job has taken the id over, the retry asks for it as
 a dispatch does: a holder keeps the id, and the job stays as it is; else the job gets it back.
 
+A follower is retried with or after its predecessors (retry_order.py), and is skipped with them.
+
 Both pass over locked rows, so that they never wait for a claim, a dispatch, a prune or each
 other, nor these for them.
 """
 
+from collections import ChainMap
+from collections.abc import Iterable, MutableMapping
 from datetime import datetime
 from functools import partial
+from itertools import groupby
 from typing import Any, NamedTuple
 
 from django.db.models import QuerySet
@@ -17,12 +22,15 @@ from django_leasequeue import db, dedup
 from django_leasequeue.exceptions import RetryRefused
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import changes, dependencies, take_over
-from django_leasequeue.jobs.actions import RERUN_FOR, batches, in_batches
+from django_leasequeue.jobs.actions import RERUN_FOR, add, batches_in_order, in_batches
 from django_leasequeue.jobs.changes import new_round
+from django_leasequeue.jobs.retry_order import Node, Selection
 from django_leasequeue.jobs.take_over import Answer, Fate
 from django_leasequeue.states import FINAL, Status
 
 _FINISHED = {"status__in": sorted(FINAL)}
+# Why finished jobs were not retried: by id, and by the label of a group that has such a job.
+Skipped = MutableMapping[Node, Answer]
 
 
 class RetryResult(NamedTuple):
@@ -33,6 +41,8 @@ class RetryResult(NamedTuple):
     transaction can't see it. `unfinished`: they are pending or run. `busy`: another
     transaction has locked the row, or is giving the dedup id to a job; ask again. `gone`:
     their rows were removed.
+
+    A finished follower of a job in `conflicts` or `busy` is skipped too, and listed like that job.
     """
 
     retried: set[int]
@@ -66,64 +76,86 @@ def retry(rows: QuerySet[Any], ids: list[int], followers: set[int]) -> RetryResu
     Of several that want one dedup id, the one that still has it gets it, else the newest.
     Jobs that follow others wait for them again; their ids are added to `followers`.
     """
+    selection = db.retry_transient(rows.db, RERUN_FOR, Selection.read, rows, ids)
     done = RetryResult(set(), {}, set(), set(), set())
-    without_id: set[int] = set()
-    for some in batches(ids):
-        retried, lost = db.retry_transient(
-            rows.db, RERUN_FOR, _retry, rows, some, followers
-        )
-        done.retried.update(retried)
-        without_id.update(lost)
-        _explain(rows, set(some) - retried - lost, done)
-    # Each in a transaction of its own, since it may wait for the dedup id.
-    for pk in sorted(without_id, reverse=True):
-        match take_over.until_decided(
-            rows, partial(_retry_with_id, followers=followers), pk
-        ):
-            case Fate.DONE, _:
-                done.retried.add(pk)
-            case Fate.CONFLICT, holder:
-                done.conflicts[pk] = holder
-            case Fate.BUSY, _:
-                done.busy.add(pk)
-            case _:
-                _explain(rows, {pk}, done)
+    skipped: Skipped = {}
+    without_id = frozenset(selection.without_dedup_id)
+    for is_without_id, run in groupby(selection.in_order(), without_id.__contains__):
+        if is_without_id:
+            # Each in a transaction of its own, since it may wait for the dedup id.
+            for pk in run:
+                add(done, _retry_alone(rows, pk, selection, skipped, followers))
+            continue
+        for some in batches_in_order(list(run)):
+            part, newly_skipped = db.retry_transient(
+                rows.db, RERUN_FOR, _retry, rows, some, selection, skipped, followers
+            )
+            add(done, part)
+            skipped.update(newly_skipped)
+    if selection.without_dedup_id != without_id:
+        # Jobs have lost their dedup ids since the selection was read, which changes the order.
+        again = sorted({*done.busy, *done.conflicts})
+        done.busy.clear()
+        done.conflicts.clear()
+        add(done, retry(rows, again, followers))
     return done
 
 
 def _retry(
-    rows: QuerySet[Any], ids: list[int], followers: set[int]
-) -> tuple[set[int], set[int]]:
-    """Retry jobs that are finished and not locked; return them, and those that lost their id."""
+    rows: QuerySet[Any],
+    ids: list[int],
+    selection: Selection,
+    skipped_before: Skipped,
+    followers: set[int],
+) -> tuple[RetryResult, Skipped]:
+    """Retry these jobs in one transaction; return the result, and what was skipped in it.
+
+    `ids`: predecessors first.
+    """
+    done = RetryResult(set(), {}, set(), set(), set())
+    # Not in `skipped_before`, since this transaction may be rolled back and repeated.
+    skipped = ChainMap({}, skipped_before)
     with db.write_transaction(rows):
         finished = db.with_ids(rows, ids, **_FINISHED).order_by("pk")
-        columns = (
-            "pk",
-            "dedup_id",
-            "released_dedup_id",
-            dependencies.is_follower(rows),
-            NOW,
-        )
-        found = db.lock_available(finished.values_list(*columns))
-        lost = {
-            pk for pk, own, former, *_ in found if own is None and former is not None
-        }
-        free = {pk for pk, *_ in found} - lost
-        if free:
-            db.with_ids(rows, free, **_FINISHED).update(**_again(found[0][-1]))
-        waiting = free & {pk for pk, *_, follows, _ in found if follows}
+        columns = finished.values_list("pk", "dedup_id", "released_dedup_id", NOW)
+        locked = db.lock_available(columns)
+        free = {pk for pk, own, former, _ in locked if own is not None or not former}
+        selection.without_dedup_id.update({pk for pk, *_ in locked} - free)
+        others = db.with_ids(rows, set(ids) - free).order_by()
+        statuses = dict(others.values_list("pk", "status"))
+        for pk in ids:
+            obstacle = _obstacle_of(pk, selection, skipped)
+            if pk in free and obstacle is None:
+                done.retried.add(pk)
+            elif pk in free or statuses.get(pk) in FINAL:
+                _skip(pk, obstacle or (Fate.BUSY, None), selection, skipped, done)
+            else:
+                (done.unfinished if pk in statuses else done.gone).add(pk)
+        if done.retried:
+            db.with_ids(rows, done.retried, **_FINISHED).update(**_again(locked[0][-1]))
+        waiting = done.retried & selection.predecessors.keys()
         dependencies.wait_again(rows, waiting)
         followers.update(waiting)
-    return free, lost
+    return done, skipped.maps[0]
 
 
-def _explain(rows: QuerySet[Any], ids: set[int], done: RetryResult) -> None:
-    """Add to the result why these were not retried, as far as a read without a lock can tell."""
-    statuses = dict(rows.filter(pk__in=ids).values_list("pk", "status"))
-    finished = {pk for pk, status in statuses.items() if status in FINAL}
-    done.busy.update(finished)
-    done.unfinished.update(statuses.keys() - finished)
-    done.gone.update(ids - statuses.keys())
+def _obstacle_of(pk: int, selection: Selection, skipped: Skipped) -> Answer | None:
+    """Return why a predecessor of this job was skipped; None if none was."""
+    predecessors = selection.predecessors.get(pk, ())
+    return next((skipped[one] for one in predecessors if one in skipped), None)
+
+
+def _skip(
+    pk: int, answer: Answer, selection: Selection, skipped: Skipped, done: RetryResult
+) -> None:
+    """Record that a finished job is not retried, in the result and for its followers."""
+    fate, holder = skipped[pk] = answer
+    if pk in selection.groups:
+        skipped.setdefault(selection.groups[pk], answer)
+    if fate is Fate.CONFLICT:
+        done.conflicts[pk] = holder
+    else:
+        done.busy.add(pk)
 
 
 def _again(now: datetime) -> dict[str, Any]:
@@ -137,7 +169,36 @@ def _again(now: datetime) -> dict[str, Any]:
     }
 
 
+def parts_of(rows: QuerySet[Any], ids: Iterable[int]) -> list[list[int]]:
+    """Divide the ids for a caller that retries them in several calls of retry()."""
+    return Selection.read(rows, ids).independent_parts()
+
+
 # A job whose dedup id was taken over
+
+
+def _retry_alone(
+    rows: QuerySet[Any],
+    pk: int,
+    selection: Selection,
+    skipped: Skipped,
+    followers: set[int],
+) -> RetryResult:
+    """Retry a job that needs its dedup id back, unless a predecessor was skipped."""
+    done = RetryResult(set(), {}, set(), set(), set())
+    change = partial(_retry_with_id, followers=followers)
+    answer = _obstacle_of(pk, selection, skipped) or take_over.until_decided(
+        rows, change, pk
+    )
+    if answer[0] is Fate.DONE:
+        done.retried.add(pk)
+        return done
+    status = rows.filter(pk=pk).values_list("status", flat=True).first()
+    if status in FINAL:
+        _skip(pk, answer, selection, skipped, done)
+    else:
+        (done.gone if status is None else done.unfinished).add(pk)
+    return done
 
 
 def _retry_with_id(rows: QuerySet[Any], pk: int, followers: set[int]) -> Answer:

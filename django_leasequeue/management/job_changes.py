@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from django.db.models import BigIntegerField
 
-from django_leasequeue.jobs import actions
+from django_leasequeue.jobs import actions, followers, retry
 from django_leasequeue.jobs.actions import Action, batches
 from django_leasequeue.jobs.change import refusal
 from django_leasequeue.management.job_choice import (
@@ -151,16 +151,24 @@ def change_jobs(change: Change, console: Console) -> str | None:
         return "Nothing was changed."
     became: dict[str, set[int]] = {field: set() for field in action.told}
     became["gone"].update(set(console.arguments["ids"]) - found.keys())
-    for some in batches(found):
+    is_retry = action is actions.RETRY
+    for some in retry.parts_of(console.jobs, found) if is_retry else batches(found):
         jobs = Job.objects.using(console.database).filter(pk__in=some)
         result = getattr(jobs, action.method)(**options)
         for field, ids in became.items():
             ids.update(getattr(result, field))
     told = action.told.items()
+    stopped = {}
+    if is_retry:
+        stopped = followers.stopped_after_retry(
+            console.jobs, became["retried"]
+        )._asdict()
     if console.wants_json:
-        console.json({one.key or field: sorted(became[field]) for field, one in told})
+        by_key = {one.key or field: sorted(became[field]) for field, one in told}
+        console.json(by_key | stopped)
     elif not console.is_quiet:
         _tell(console, action, became)
+        _report_stopped(console, stopped)
     left = sum(len(became[field]) for field, one in told if not one.changed)
     return f"{plural(left, 'job was', 'jobs were')} not changed." if left else None
 
@@ -240,6 +248,21 @@ def _tell(console: Console, action: Action, became: dict[str, set[int]]) -> None
     if not any(became.values()):
         console.screen.text("No job matches; nothing was changed.")
         warn_of_misspelt(console)
+
+
+def _report_stopped(console: Console, stopped: dict[str, list[int]]) -> None:
+    """Name the followers that a retry has not resumed."""
+    if ids := stopped.get("cancelled_again"):
+        console.screen.text(
+            f"Cancelled again, since a job that they follow did not succeed: {_named(ids)}. "
+            "See 'jobs why'."
+        )
+    if ids := stopped.get("left_cancelled"):
+        is_cut = len(ids) == followers.MAX_LEFT_CANCELLED
+        console.screen.text(
+            f"These followers stay cancelled unless you retry them too"
+            f"{f' (the first {len(ids)})' if is_cut else ''}: {' '.join(map(str, ids))}"
+        )
 
 
 def _named(ids: Iterable[int]) -> str:

@@ -72,6 +72,15 @@ def test_cancel(admin_client, django_capture_on_commit_callbacks):
     assert "Cancelled." in page(admin_client, f"{JOBS}{jobs['pending'].pk}/history/")
 
 
+def test_retry_names_the_followers_that_stay_cancelled(admin_client):
+    first = JobFactory(failed=True)
+    second = Job.objects.dispatch("tests.tasks.add", [1, 2], after=first).job
+    third = Job.objects.dispatch("tests.tasks.add", [1, 2], after=second).job
+    Job.objects.start_after_groups()
+    assert f"again too: {second.pk}, {third.pk}." in done(admin_client, "retry", first)
+    assert f"did not succeed: {third.pk}." in done(admin_client, "retry", third)
+
+
 def test_retry(admin_client):
     """176: only what has ended, checked in the update; a dedup id taken since is told."""
     jobs = one_of_each()
@@ -88,7 +97,7 @@ def test_retry(admin_client):
     assert 'value="Run again: 4 jobs"' in html
     html = confirmed(admin_client, html)
     assert "3 jobs will run again." in html
-    assert f"by now: {late.pk} (job {newer.pk} has it)." in html
+    assert f"predecessor&#x27;s: {late.pk} (job {newer.pk} has it)." in html
     both = f"{jobs['pending'].pk}, {jobs['leased'].pk}"
     assert f"2 jobs were not changed, since they wait or run: {both}." in html
     assert [*states()] == [

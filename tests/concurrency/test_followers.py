@@ -5,7 +5,7 @@ from contextlib import contextmanager
 import pytest
 from django.db import connection
 
-from django_leasequeue import Group, db
+from django_leasequeue import Group, chain, db
 from django_leasequeue.exceptions import JobGone
 from django_leasequeue.jobs import dependencies, followers, groups
 from django_leasequeue.jobs.settle import Verdict
@@ -69,7 +69,7 @@ def test_the_last_settles_at_once_start_it_once(group):
 def test_a_late_look_does_not_start_a_cancelled_follower():
     job = follow(first := JobFactory())
     settle(*claim())
-    with held_at(followers, "_describe_failures", lambda: look(first.pk)) as late:
+    with held_at(followers, "_links_after", lambda: look(first.pk)) as late:
         job.cancel()
     assert (late.result(), row(job)["status"]) == (0, "cancelled")
 
@@ -78,7 +78,7 @@ def test_a_late_look_does_not_cancel_a_retried_follower():
     job = follow(first := JobFactory())
     last = follow(job)
     Job.objects.settle([(*claim(), Failed({"message": "as asked"}))])
-    with held_at(followers, "_describe_failures", lambda: look(first.pk)):
+    with held_at(followers, "_links_after", lambda: look(first.pk)):
         look(first.pk)
         Job.objects.all().retry()
     assert row(job)["blocked"] == row(last)["blocked"] == AWAITS_JOBS
@@ -145,3 +145,69 @@ def test_a_locked_follower_is_left_for_the_next_look():
     with locked([job]):
         assert Job.objects.start_after_groups(seen).started == 1
     assert Job.objects.start_after_groups(seen).started == 1
+
+
+# Beside a retry by hand
+
+
+@by_id_or_group
+@pytest.mark.parametrize("outcome", [Succeeded("7"), Failed({"message": "as asked"})])
+def test_a_late_check_leaves_the_follower_of_a_retried_job_waiting(group, outcome):
+    first = JobFactory(group="g")
+    job = follow(group or first)
+    last = follow(job)
+    Job.objects.settle([(*claim(), outcome)])
+    with held_at(followers, "_links_after", lambda: look(first.pk)):
+        assert Job.objects.all().retry().retried == {first.pk}
+    assert row(job)["blocked"] == row(last)["blocked"] == AWAITS_JOBS
+    settle(*claim())
+    assert look(first.pk) == 1
+
+
+@row_locks
+@by_id_or_group
+def test_a_predecessor_is_not_retried_while_its_follower_is_being_cancelled(group):
+    first = JobFactory(group="g")
+    job = follow(group or first)
+    Job.objects.settle([(*claim(), Failed({"message": "as asked"}))])
+    with held_at(followers, "lasting_failures", lambda: look(first.pk)):
+        assert Job.objects.all().retry().busy == {first.pk}
+    assert Job.objects.all().retry().retried == {first.pk, job.pk}
+
+
+@row_locks
+def test_an_uncommitted_retry_keeps_the_follower_waiting():
+    job = follow(first := JobFactory())
+    Job.objects.settle([(*claim(), Failed({"message": "as asked"}))])
+    with held_at(dependencies, "wait_again", Job.objects.all().retry):
+        look(first.pk)
+    assert row(job)["blocked"] == AWAITS_JOBS
+
+
+@row_locks
+@by_id_or_group
+def test_followers_are_skipped_with_a_locked_predecessor(group):
+    first = JobFactory(succeeded=True, group="g")
+    job = follow(group or first)
+    last = follow(job)
+    Job.objects.all().cancel()
+    with locked([first]):
+        assert Job.objects.all().retry().busy == {first.pk, job.pk, last.pk}
+
+
+# A predecessor with a dedup id
+
+
+@row_locks
+def test_one_batch_keeps_a_running_holder_for_its_follower(settings):
+    settings.LEASEQUEUE = {"RETENTION": 0}
+    holder, _ = add.using(dedup="k").dispatch(1, 2)
+    [held] = claim()
+    specs = chain(add.using(dedup="k").spec(1, 2), add.spec(1, 2))
+    with held_at(
+        dependencies, "store", lambda: Job.objects.dispatch_many(specs)
+    ) as batch:
+        assert settle(held) is Verdict.BUSY
+    assert settle(held) is Verdict.WRITTEN
+    assert (row(holder)["result"], look(holder.pk)) == (7, 1)
+    assert ids(claim()) == [batch.result()[1].job.pk]

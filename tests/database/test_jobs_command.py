@@ -366,7 +366,7 @@ def test_176_retry_tells_of_each_kind(jobs):
     assert said.code == 1
     assert said.lines == [
         "To run again: 1 job.",
-        f"Not changed, another job has their dedup id by now: {lost.pk}.",
+        f"Not changed, another job has their dedup id by now, or a predecessor's: {lost.pk}.",
         f"Not changed, they wait or run: {waiting.pk}, {running.pk}.",
         "Not changed, they do not exist or do not match the filters: 999999.",
     ]

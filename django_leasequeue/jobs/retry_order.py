@@ -1,0 +1,106 @@
+"""Decide in which order a selection of jobs is retried.
+
+A retry commits in several transactions, and workers check followers in between. A follower that
+became pending before its predecessor would be cancelled again, or start on the old result.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from heapq import heappop, heappush
+from typing import Any
+
+from django.db.models import QuerySet
+
+from django_leasequeue import db
+from django_leasequeue.jobs import dependencies
+from django_leasequeue.jobs.actions import batches
+from django_leasequeue.states import FINAL
+
+# The id of a job, or the label of a group.
+Node = int | str
+
+
+@dataclass(slots=True)
+class Selection:
+    """The jobs to retry, and how they depend on each other. Read without locks."""
+
+    ids: set[int]
+    # The finished jobs whose dedup id was taken over.
+    without_dedup_id: set[int] = field(default_factory=set)
+    # By job id: its group, and the jobs and groups that it follows.
+    groups: dict[int, str] = field(default_factory=dict)
+    predecessors: dict[int, list[Node]] = field(default_factory=dict)
+
+    @classmethod
+    def read(cls, rows: QuerySet[Any], ids: Iterable[int]) -> "Selection":
+        """Read the groups, dependencies and dedup ids of these jobs."""
+        selection = cls(set(ids))
+        is_follower = dependencies.is_follower(rows)
+        columns = "pk", "status", "group", "dedup_id", "released_dedup_id", is_follower
+        named = dependencies.table(rows).values_list(
+            "job_id", "predecessor_id", "group"
+        )
+        for some in batches(selection.ids):
+            followers = []
+            jobs = db.with_ids(rows, some).order_by().values_list(*columns)
+            for pk, status, group, own, former, follows in jobs:
+                if status in FINAL and own is None and former is not None:
+                    selection.without_dedup_id.add(pk)
+                if group is not None:
+                    selection.groups[pk] = group
+                if follows:
+                    followers.append(pk)
+            for pk, job, group in named.filter(job_id__in=followers):
+                selection.predecessors.setdefault(pk, []).append(job or group)
+        return selection
+
+    def in_order(self) -> list[int]:
+        """Return the ids, each after those of its predecessors.
+
+        Apart from that, jobs that need their dedup id back come last, the newest first.
+        """
+        awaited = self._awaited()
+        successors: defaultdict[Node, list[Node]] = defaultdict(list)
+        for node, predecessors in awaited.items():
+            for predecessor in predecessors:
+                successors[predecessor].append(node)
+        ready: list[tuple[int, int, Node]] = []
+        for pk in self.ids - awaited.keys():
+            heappush(ready, self._heap_entry(pk))
+        order = []
+        while ready:
+            *_, node = heappop(ready)
+            if isinstance(node, int):
+                order.append(node)
+            for successor in successors[node]:
+                awaited[successor].remove(node)
+                if not awaited[successor]:
+                    heappush(ready, self._heap_entry(successor))
+        # The rest wait for each other through groups, so they have no right order.
+        return order + sorted(self.ids.difference(order))
+
+    def independent_parts(self) -> list[list[int]]:
+        """Divide the ids into batches whose separate retries equal one retry of them all."""
+        awaited = self._awaited()
+        nodes = set(awaited).union(*awaited.values())
+        linked = self.without_dedup_id | (self.ids & nodes)
+        return [*batches(self.ids - linked), *([sorted(linked)] if linked else [])]
+
+    def _awaited(self) -> dict[Node, set[Node]]:
+        """Return what each follower and each followed group waits for within the selection."""
+        awaited: defaultdict[Node, set[Node]] = defaultdict(set)
+        followed = set[Node]().union(*self.predecessors.values())
+        for pk, group in self.groups.items():
+            if group in followed:
+                awaited[group].add(pk)
+        selected = self.ids | awaited.keys()
+        for pk, predecessors in self.predecessors.items():
+            if found := selected.intersection(predecessors):
+                awaited[pk] = found
+        return dict(awaited)
+
+    def _heap_entry(self, node: Node) -> tuple[int, int, Node]:
+        if isinstance(node, str):
+            return 0, 0, node
+        return (2, -node, node) if node in self.without_dedup_id else (1, node, node)
