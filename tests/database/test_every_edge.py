@@ -270,7 +270,7 @@ def test_where_settle_leads(number, status):
         for kind, (before, after) in Jobs().use("settle", number).items()
         if after != before
     }
-    stopped = "cancelled" if status == "pending" else status
+    stopped = "succeeded" if status == "succeeded" else "cancelled"
     assert found == {
         "held": status,
         "asked to rerun": "pending",
