@@ -8,6 +8,7 @@ from django_leasequeue.exceptions import JobGone, ResultNotStored, Snooze
 from django_leasequeue.fields import BrokenJSON, read_json
 from django_leasequeue.jobs.changes import why_result_not_stored
 from django_leasequeue.jobs.dependencies import REMOVED, UNFINISHED, table
+from django_leasequeue.jobs.members import count_removed
 from django_leasequeue.jobs.wait import result_of
 from django_leasequeue.states import Status
 
@@ -19,10 +20,10 @@ class Predecessor(NamedTuple):
     """How a job has ended that the running job follows.
 
     `status`: "succeeded", "failed", "cancelled", or "removed" if its row is gone. `result`: what
-    its task returned; None unless it has succeeded.
+    its task returned; None unless it has succeeded. `id` is None for a removed job of a group.
     """
 
-    id: int
+    id: int | None
     status: str
     result: Any
 
@@ -31,9 +32,11 @@ def predecessors(rows: QuerySet[Any], pk: int) -> list[Predecessor]:
     """Return the predecessors of the job that has this id: see JobContext.predecessors()."""
     own = table(rows).filter(job_id=pk).order_by("pk")
     columns = ("predecessor_id", "predecessor__status", _text("predecessor__result"))
-    found: dict[int, Predecessor] = {}
-    for group, even_if_failed, *named in own.values_list(
-        "group", "even_if_failed", *columns
+    counted = ("member_count", "last_member_id")
+    found: list[Predecessor] = []
+    seen = set()
+    for group, even_if_failed, count, last_id, *named in own.values_list(
+        "group", "even_if_failed", *counted, *columns
     ):
         for job, status, text in [named] if group is None else _members(rows, group):
             if status in UNFINISHED:
@@ -43,8 +46,15 @@ def predecessors(rows: QuerySet[Any], pk: int) -> list[Predecessor]:
                 result = _result(rows, job, text)
             elif not even_if_failed:
                 _raise_for(rows, job)
-            found[job] = Predecessor(job, status or REMOVED, result)
-    return list(found.values())
+            if job not in seen:
+                seen.add(job)
+                found.append(Predecessor(job, status or REMOVED, result))
+        # After reading the members, so that a removal in between is noticed.
+        if group is not None and (gone := count_removed(rows, group, count, last_id)):
+            if not even_if_failed:
+                raise JobGone(None, group=group)
+            found += [Predecessor(None, REMOVED, None)] * gone
+    return found
 
 
 def _text(column: str) -> Expression:
