@@ -56,26 +56,27 @@ class Comparison:
                 self.apply(call("why", job=name))
 
 
-def agrees(call_, real, expected, model):
+def agrees(call_, real, expected, model, in_transaction=False):
     """Whether the docs allow the real answer where the model gives the expected one."""
     if real == expected:
         return True
     if call_.verb == "atomic":
         answers = zip(call_.arguments["calls"], real, expected, strict=True)
-        return all(agrees(*three, model) for three in answers)
-    if call_.verb in ("dispatch", "dispatch_many", "chain"):
+        return all(agrees(*three, model, in_transaction=True) for three in answers)
+    if call_.verb in ("dispatch_many", "chain"):
         # Of several mistakes in one call, any may be reported.
-        return call_.verb != "dispatch" and real in _REFUSALS and expected in _REFUSALS
-    if call_.verb == "why":
-        # Until a claim has found that a limit is full or a job has expired, the job counts as
-        # waiting for its turn.
-        jobs = model.jobs.values()
-        is_open = any(job.limits or job.expires_at for job in jobs)
-        return (
-            bool(real)
-            and is_open
-            and real - _TURN in (expected - _TURN, expected - _TURN - {"blocked"})
-        )
+        return real in _REFUSALS and expected in _REFUSALS
+    if call_.verb == "why" and real:
+        open_kinds = set()
+        if in_transaction:
+            # The row shows requests to a running job only after the commit.
+            open_kinds |= {"cancel_requested", "superseded"}
+        if in_transaction or any(j.limits or j.expires_at for j in model.jobs.values()):
+            # Until a claim has found that a limit is full or that a job has expired, the job
+            # counts as waiting for its turn.
+            real, expected = real - _TURN, expected - _TURN
+            open_kinds.add("blocked")
+        return expected - open_kinds <= real <= expected
     return False
 
 

@@ -329,7 +329,7 @@ class Driver:
 
     def predecessors(self, run):
         found = predecessors.predecessors(QuerySet(Job), self._claimed(run).id)
-        return [(Id(one.id), one.status, one.result) for one in found]
+        return [(one.id and Id(one.id), one.status, one.result) for one in found]
 
     def settle(self, outcomes):
         finished = [(self._claimed(run), self._outcome(*how)) for run, *how in outcomes]
@@ -340,7 +340,7 @@ class Driver:
         error = {"exception_class": "builtins.OSError", "message": "", "at": at}
         match name:
             case "Succeeded":
-                return outcomes.Succeeded(json.dumps(value))
+                return outcomes.Succeeded(value and json.dumps(value))
             case "Failed":
                 return outcomes.Failed(error)
             case "RetryLater":

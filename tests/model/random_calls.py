@@ -51,7 +51,7 @@ CHANGES = {
     "max_attempts": [3],
 }
 OUTCOMES = {
-    "Succeeded": [1, 2],
+    "Succeeded": [1, 2, 3, 4, None],
     "Failed": [None],
     "RetryLater": [0, 930],
     "Snoozed": [150],

@@ -26,6 +26,12 @@ QUEUE_RATE = {"metered": (2, 930)}
 DERIVED_ID, DERIVED_KEY = "id{}", "key{}"
 
 UNFINISHED = ("pending", "running")
+# By status, what asking for a job's result raises.
+NO_RESULT = {
+    "failed": "JobFailed",
+    "cancelled": "JobWasCancelled",
+    "removed": "JobGone",
+}
 
 
 class Call(NamedTuple):
@@ -74,7 +80,7 @@ class Job:
     attempts: int = 0
     claims: int = 0
     errors: int = 0
-    result: object = None
+    result: object = None  # None if it could not be stored
     progress: object = None
     steps: set = field(default_factory=set)
     has_started: bool = False
@@ -92,6 +98,7 @@ class Job:
     # Waiting for other jobs. `after` has names of jobs (int) and labels of groups (str).
     after: list = field(default_factory=list)
     even_if_failed: bool = False
+    removed_members: list = field(default_factory=list)  # the group of each
     awaits_jobs: bool = False
     after_group: str | None = None
 
@@ -165,7 +172,7 @@ class Model:
 
     def dispatch_many(self, specs):
         """Dispatch the specs one by one, all or none. `after` may name an earlier spec."""
-        self._refuse_deadlocks(specs)
+        self._check_workflow(specs)
         before, answers = deepcopy(self.jobs), {}
         try:
             for spec in specs:
@@ -185,22 +192,40 @@ class Model:
             previous = [spec["name"] for spec in stage]
         return self.dispatch_many(specs)
 
-    def _refuse_deadlocks(self, specs):
-        """Refuse jobs of one call that wait for themselves, or supersede what they follow."""
+    def _check_workflow(self, specs):
+        """Refuse jobs of one call that wait for themselves, or whose workflow supersedes itself."""
+        jobs = [self._new_job(**spec) for spec in specs]
 
-        def predecessors(spec):
-            named = {*spec.get("after", []), spec.get("after_group")} - {None}
-            return [s for s in specs if named & {s["name"], s.get("group")}]
+        def ancestors(job, follows):
+            found = [one for one in jobs if follows(job, one)]
+            for ancestor in found:
+                found += [
+                    one for one in jobs if follows(ancestor, one) and one not in found
+                ]
+            return found
 
-        for spec in specs:
-            ancestors = predecessors(spec)
-            for one in ancestors:
-                ancestors += [s for s in predecessors(one) if s not in ancestors]
-            if spec in ancestors or (spec.get("after") and spec.get("after_group")):
-                raise Raises("ValueError")
-            earlier = [s for s in specs[: specs.index(spec)] if s in ancestors]
-            keys = [self._new_job(**s).concurrency_key for s in earlier]
-            if spec.get("supersedes") and self._new_job(**spec).concurrency_key in keys:
+        def waits_for(job, other):
+            return _follows(job, other) or job.after_group == (other.group or "")
+
+        def needs(job, other):
+            return _follows(job, other) and not job.even_if_failed
+
+        superseded = []  # (older, newer)
+        for index, (spec, job) in enumerate(zip(specs, jobs, strict=True)):
+            is_duplicate = job.dedup_id and any(
+                (one.queue, one.dedup_id) == (job.queue, job.dedup_id)
+                for one in jobs[:index]
+            )
+            if spec.get("supersedes") and not is_duplicate:
+                key = job.concurrency_key
+                superseded += [
+                    (one, job) for one in jobs[:index] if one.concurrency_key == key
+                ]
+        for job in jobs:
+            workflow = [job, *ancestors(job, needs)]
+            if job in ancestors(job, waits_for) or any(
+                older in workflow and newer in workflow for older, newer in superseded
+            ):
                 raise Raises("ValueError")
 
     def _new_job(
@@ -209,6 +234,8 @@ class Model:
         dedup=None, concurrency=(), supersedes=False, rate=(),
         after=(), even_if_failed=False, after_group=None,
     ):  # fmt: skip
+        if (after and after_group) or (even_if_failed and not after):
+            raise Raises("ValueError")
         run_at = self.now + delay if run_at is None else run_at
         expires_at = expires_at if expires is None else self.now + expires
         if task == "derived":
@@ -311,20 +338,33 @@ class Model:
         return _sort(self._named(jobs), cancel)
 
     def retry(self, jobs):
+        skipped = []  # (job, holder of the dedup id that is in its way)
+
         def retry(job):
             if job.status in UNFINISHED:
                 return "unfinished"
+            holders = [holder for other, holder in skipped if _follows(job, other)]
+            if holder := next(iter(holders), None) or self._holder(
+                job.queue, job.released_dedup_id
+            ):
+                skipped.append((job, holder))
+                return "conflicts", holder.name
             if job.released_dedup_id:
-                if holder := self._holder(job.queue, job.released_dedup_id):
-                    return "conflicts", holder.name
                 job.dedup_id, job.released_dedup_id = job.released_dedup_id, None
             self._start_round(job)
             job.awaits_jobs = bool(job.after)
             return "retried"
 
-        # Of jobs that want one dedup id, the one that still has it wins, or else the newest.
-        newest_first = self._expire(self._named(jobs))[::-1]
-        return _sort(sorted(newest_first, key=lambda job: not job.dedup_id), retry)
+        def needs_id(job):
+            return job.status not in UNFINISHED and job.released_dedup_id is not None
+
+        # Predecessors go first. Apart from that, a dedup id goes to the job that still has it, or
+        # else to the newest.
+        left, order = self._expire(self._named(jobs)), []
+        while free := [j for j in left if not any(_follows(j, one) for one in left)]:
+            order.append(next((job for job in free if not needs_id(job)), free[-1]))
+            left.remove(order[-1])
+        return _sort(order + left, retry)
 
     def run_now(self, jobs):
         def run_now(job):
@@ -398,7 +438,7 @@ class Model:
         def remove(job):
             if reason := obstacle(job) or (self._is_needed(job) and "busy"):
                 return reason
-            del self.jobs[job.name]
+            self._delete(job)
             return "removed"
 
         # Pending jobs first: a follower that is removed needs its predecessors no more.
@@ -415,7 +455,7 @@ class Model:
             is_past = job.finished_at + age <= self.now or newer[kind] >= (count or inf)
             newer[kind] += 1
             if is_past and not self._in_window(job) and not self._is_needed(job):
-                del self.jobs[job.name]
+                self._delete(job)
                 removed[job.status] += 1
         return dict(removed)
 
@@ -440,10 +480,10 @@ class Model:
 
     def job_wait(self, job):
         """Return the result, as job.wait(timeout=0) does."""
-        if job not in self.jobs:
-            raise Raises("JobGone")
-        self.wait([job])
-        return _result(self.jobs[job])
+        [status] = self.wait([job]) or ["removed"]
+        if status != "succeeded":
+            raise Raises(NO_RESULT[status])
+        return self.jobs[job].result
 
     def wait(self, jobs):
         """Return the counts by status, as jobs.wait(timeout=0) does."""
@@ -463,6 +503,7 @@ class Model:
                 running=not is_past,
                 lease_past=is_past,
                 cancel_requested=job.cancel_requested,
+                superseded=job.superseded_by is not None,
                 time_limit=job.timeout and not is_past,
             )
         if self._has_expired(job):
@@ -634,7 +675,7 @@ class Model:
         is_linked = job.after or any(_follows(one, job) for one in self.jobs.values())
         is_kept = job.dedup_id if self.vendor == "mysql" else self._in_window(job)
         if not is_linked and not is_kept:
-            del self.jobs[job.name]
+            self._delete(job)
 
     def release(self, token, how):
         """Release a token's jobs. `how`: "unstarted", "stopped", "died" or "died alone"."""
@@ -699,14 +740,14 @@ class Model:
 
     def _predecessors(self, job):
         """Return (name, status) in the order of `after`, the oldest of a group first."""
-        names = []
+        found = []
         for one in job.after:
-            members = [name for name, j in self.jobs.items() if j.group == one]
-            names += members if isinstance(one, str) else [one]
-        return [
-            (name, self.jobs[name].status if name in self.jobs else "removed")
-            for name in dict.fromkeys(names)
-        ]
+            members = [name for name, other in self.jobs.items() if other.group == one]
+            for name in members if isinstance(one, str) else [one]:
+                pair = name, self.jobs[name].status if name in self.jobs else "removed"
+                found += [] if pair in found else [pair]
+            found += [(None, "removed")] * job.removed_members.count(one)
+        return found
 
     def predecessors(self, run):
         """Return (name, status, result) of each, as context.predecessors() does."""
@@ -717,12 +758,11 @@ class Model:
                 if name not in job.after and other.round == 1:
                     continue  # it joined the group after the follower was unblocked
                 raise Raises("Snooze")
-            if status == "removed" and not job.even_if_failed:
-                raise Raises("JobGone")
-            if status == "succeeded" or not job.even_if_failed:
-                found.append((name, status, _result(other)))
-            else:
-                found.append((name, status, None))
+            if status == "succeeded" and other.result is None:
+                raise Raises("ResultNotStored")
+            if status != "succeeded" and not job.even_if_failed:
+                raise Raises(NO_RESULT[status])
+            found.append((name, status, other and other.result))
         return found
 
     def _is_needed(self, job):
@@ -735,6 +775,12 @@ class Model:
 
     def _named(self, names):
         return [job for name, job in self.jobs.items() if name in names]
+
+    def _delete(self, job):
+        del self.jobs[job.name]
+        for follower in self.jobs.values():
+            if job.group in follower.after:
+                follower.removed_members.append(job.group)
 
     def _in_window(self, job):
         return bool(job.dedup_id and job.dedup_until and job.dedup_until > self.now)
@@ -781,12 +827,6 @@ def _clear_losses(job):
 
 def _follows(follower, job):
     return job.name in follower.after or job.group in follower.after
-
-
-def _result(job):
-    if job.status != "succeeded":
-        raise Raises("JobFailed" if job.status == "failed" else "JobWasCancelled")
-    return job.result
 
 
 def _with_queue_limits(limits, queue, has_no_key):
