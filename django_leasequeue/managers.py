@@ -309,9 +309,8 @@ class JobQuerySet(VerbQuerySet["Job"]):
         raised if it lasts longer than 10 s.
         """
         selection = self._select_after_expiry()
-        rows, ids = selection.rows, selection.ids
         followers: set[int] = set()
-        done = jobs.retry.retry(rows, ids, followers)
+        rows, done = selection.rows, jobs.retry.retry(selection, followers)
         log_changes(rows.db, retried=done.retried)
         if followers:
             groups.start_on_commit(rows, waiting=followers)
@@ -330,8 +329,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         lists the jobs made due, and the skipped ones by reason. Available only on a queryset.
         """
         selection = self._select_after_expiry()
-        rows, ids = selection.rows, selection.ids
-        done = jobs.retry.run_now(rows, ids)
+        rows, done = selection.rows, jobs.retry.run_now(selection)
         log_changes(rows.db, made_due=done.made_due)
         return done
 
@@ -423,8 +421,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         on a queryset.
         """
         selection = self._select()
-        rows, ids = selection.rows, selection.ids
-        done = jobs.remove.remove(rows, ids)
+        rows, done = selection.rows, jobs.remove.remove(selection)
         if done.removed:
             groups.start_on_commit(rows, ended=done.removed)
         return done
@@ -631,9 +628,12 @@ class JobQuerySet(VerbQuerySet["Job"]):
         `sentence` and `data`. The current obstacle comes first. Runs a few queries and takes no
         lock.
         """
+        return self._why({"pk": pk})
+
+    def _why(self, identity: dict[str, Any]) -> list[causes.Cause]:
         rows = self._rows()
         with db.saying_what_to_migrate(rows):
-            return jobs.why.why(rows, pk)
+            return jobs.why.why(rows, identity)
 
     async def awhy(self, pk: int) -> list[causes.Cause]:
         """See why()."""

@@ -90,6 +90,11 @@ _OTHERS = {
         "%(count)d jobs were not changed, since they are not there any more: %(jobs)s.",
         "count",
     ),
+    "unmatched": ngettext_lazy(
+        "%(count)d job was not changed, since it no longer matches the filters: %(jobs)s.",
+        "%(count)d jobs were not changed, since they no longer match the filters: %(jobs)s.",
+        "count",
+    ),
     "refused": ngettext_lazy(
         "%(count)d job may not have been changed because of a database error (see the log): "
         "%(jobs)s.",

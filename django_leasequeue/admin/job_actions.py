@@ -133,7 +133,9 @@ class ActingAdmin(ReadOnlyAdmin):
             ids = parse_ids(request.POST["jobs"], MOST)
             form = self._form(request, verb, ids, request.POST)
             if self._is_complete(request, form):
-                self._act(request, verb, ids, form)
+                # The list's filters without its search, which may end elsewhere this time.
+                matching, _ids = getattr(queryset, "found", (None, None))
+                self._act(request, verb, ids, form, matching)
                 return None
             queryset = self.get_queryset(request).filter(pk__in=ids)
         elif request.GET.get(SEARCH_VAR) and request.POST.get("select_across") != "1":
@@ -320,8 +322,12 @@ class ActingAdmin(ReadOnlyAdmin):
         verb: JobAction,
         ids: list[int],
         form: ChangeForm | None,
+        matching: QuerySet[Job] | None = None,
     ) -> Changed:
-        """Act on the jobs, log each that has changed, tell the user, and return what happened."""
+        """Act on the jobs, log each that has changed, tell the user, and return what happened.
+
+        `matching`: the filtered list. Jobs that have left it since the question are skipped.
+        """
         total: Changed = {}
         alias = router.db_for_write(Job)
         options = {} if form is None else form.wanted
@@ -333,6 +339,9 @@ class ActingAdmin(ReadOnlyAdmin):
             rows = self.get_queryset(request).using(alias).order_by()
             jobs = {job.pk: job for job in rows.filter(pk__in=some).only("task")}
             chosen = table.filter(pk__in=[*jobs])
+            if matching is not None:
+                still = matching.using(alias).order_by().filter(pk__in=some)
+                chosen = chosen.filter(pk__in=still.values("pk"))
             try:
                 with dispatched_by(of_admin(request)):
                     part = verb.do(chosen, **options)
@@ -342,6 +351,7 @@ class ActingAdmin(ReadOnlyAdmin):
                 logger.exception("Not all jobs could be changed (%s).", verb.name)
                 total["refused"] = dict.fromkeys(chain(*parts[number:]))
                 break
+            part["unmatched"] = dict.fromkeys(set(jobs).difference(*part.values()))
             part.setdefault("gone", {}).update(dict.fromkeys(set(some) - jobs.keys()))
             for kind, of_kind in part.items():
                 total.setdefault(kind, {}).update(of_kind)

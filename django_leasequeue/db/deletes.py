@@ -48,10 +48,16 @@ from django_leasequeue.db.transactions import bounded_transaction
 # A row for which that is not enough is left.
 _BRIEFLY = 1
 Keep = Callable[[list[int]], set[int]]
+Lock = Callable[[QuerySet[Any]], list[Any]]
 
 
 def remove(
-    rows: QuerySet[Any], ids: list[int], condition: Q, seconds: float, keep: Keep
+    rows: QuerySet[Any],
+    ids: list[int],
+    condition: Q,
+    seconds: float,
+    keep: Keep,
+    lock: Lock = lock_available,
 ) -> set[int]:
     """Delete those rows of these ids that meet the condition; return their ids.
 
@@ -61,9 +67,10 @@ def remove(
     deadlock and the like, a transaction runs again, for `seconds` at the most.
 
     `keep`: called with the ids of the locked rows; returns those that followers still need.
+    `lock`: locks the rows of a values_list(), and returns those that may be deleted.
     """
     try:
-        step = partial(_remove, rows, ids, condition, keep)
+        step = partial(_remove, rows, ids, condition, keep, lock)
         return retry_if(_is_soon_over, rows.db, seconds, step)
     except IntegrityError:
         pass  # ProtectedError and RestrictedError among them
@@ -74,8 +81,8 @@ def remove(
     if len(ids) == 1:
         return set()
     half = len(ids) // 2
-    return remove(rows, ids[:half], condition, seconds, keep) | remove(
-        rows, ids[half:], condition, seconds, keep
+    return remove(rows, ids[:half], condition, seconds, keep, lock) | remove(
+        rows, ids[half:], condition, seconds, keep, lock
     )
 
 
@@ -83,7 +90,9 @@ def _is_soon_over(error: BaseException, connection: Any) -> bool:
     return is_transient(error, connection) and not is_lock_wait(error, connection)
 
 
-def _remove(rows: QuerySet[Any], ids: list[int], condition: Q, keep: Keep) -> set[int]:
+def _remove(
+    rows: QuerySet[Any], ids: list[int], condition: Q, keep: Keep, lock: Lock
+) -> set[int]:
     with (
         _brief_session(rows.db),
         write_transaction(rows),
@@ -91,7 +100,7 @@ def _remove(rows: QuerySet[Any], ids: list[int], condition: Q, keep: Keep) -> se
     ):
         met = rows.filter(without_index(condition, using=rows.db))
         found = met.filter(pk__in=ids).order_by("pk")
-        free = lock_available(found.values_list("pk", flat=True))
+        free = [pk for (pk,) in lock(found.values_list("pk"))]
         if not free:
             return set()
         by_django = others_see_deletes(rows.model)

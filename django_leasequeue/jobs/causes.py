@@ -135,11 +135,11 @@ class JobView:
         return model.objects.using(self.rows.db)
 
 
-def read_view(rows: QuerySet[Any], pk: Any) -> JobView | None:
+def read_view(rows: QuerySet[Any], identity: dict[str, Any]) -> JobView | None:
     """Read the job's row, without its wide columns; None if it is not there."""
     fields = rows.model._meta.concrete_fields
     columns = [one.attname for one in fields if one.attname not in _WIDE]
-    asked = rows.filter(pk=pk).annotate(now=NOW).order_by()
+    asked = rows.filter(**identity).annotate(now=NOW).order_by()
     found = list(asked.values(*columns, "now"))
     return JobView(found[0], rows) if found else None
 

@@ -21,6 +21,7 @@ from django_leasequeue.conf.settings import Rule, no_window_lasts
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import dependencies
 from django_leasequeue.jobs.actions import RERUN_FOR, add, batches
+from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 
@@ -179,29 +180,30 @@ class RemoveResult(NamedTuple):
     gone: set[int]
 
 
-def remove(rows: QuerySet[Any], ids: list[int]) -> RemoveResult:
-    """Remove the rows of the jobs of these ids that don't run: see Job.objects.remove.
+def remove(selection: Selection) -> RemoveResult:
+    """Remove the rows of the selected jobs that don't run: see Job.objects.remove.
 
     Rows are locked and checked again before they are deleted, so that a job which a worker is
     about to claim is either claimed or removed.
     """
     done = RemoveResult(set(), set(), set(), set(), set())
-    for some in batches(ids):
-        add(done, _remove(rows, some))
+    for some in batches(selection.ids):
+        add(done, _remove(selection, some))
     # The followers that needed a row may have been among the removed jobs.
     for some in batches(done.busy if done.removed else ()):
         done.busy.difference_update(some)
-        add(done, _remove(rows, some))
+        add(done, _remove(selection, some))
     return done
 
 
-def _remove(rows: QuerySet[Any], ids: list[int]) -> RemoveResult:
+def _remove(selection: Selection, ids: list[int]) -> RemoveResult:
+    rows = selection.rows
     waiting = rows.filter(pk__in=ids, status=Status.PENDING)
     keyed = waiting.filter(concurrency_key__isnull=False).order_by()
     keys = dict(keyed.values_list("pk", "concurrency_key"))
     free = Q(status__in=_REMOVABLE) & no_window_lasts()
     keep = partial(dependencies.before_removal, rows)
-    removed = db.remove(rows, ids, free, RERUN_FOR, keep)
+    removed = db.remove(rows, ids, free, RERUN_FOR, keep, selection.lock)
     # Other jobs of the key may have waited for these to try first.
     slots.freed_on_commit(rows, Counter(keys[pk] for pk in removed if pk in keys))
     others = set(ids) - removed

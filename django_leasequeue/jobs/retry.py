@@ -24,7 +24,8 @@ from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import changes, dependencies, take_over
 from django_leasequeue.jobs.actions import RERUN_FOR, add, batches_in_order, in_batches
 from django_leasequeue.jobs.changes import new_round
-from django_leasequeue.jobs.retry_order import Node, Selection
+from django_leasequeue.jobs.retry_order import Node, RetryPlan
+from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.jobs.take_over import Answer, Fate
 from django_leasequeue.states import FINAL, Status
 
@@ -70,41 +71,48 @@ class RetryResult(NamedTuple):
         raise RetryRefused(pk, why, holder)
 
 
-def retry(rows: QuerySet[Any], ids: list[int], followers: set[int]) -> RetryResult:
-    """Start a new round of the finished jobs of these ids and return what became of each.
+def retry(selection: Selection, followers: set[int]) -> RetryResult:
+    """Start a new round of the finished jobs of the selection and return what became of each.
 
     Of several that want one dedup id, the one that still has it gets it, else the newest.
     Jobs that follow others wait for them again; their ids are added to `followers`.
     """
-    selection = db.retry_transient(rows.db, RERUN_FOR, Selection.read, rows, ids)
+    return _retry_in_order(selection, selection.ids, followers)
+
+
+def _retry_in_order(
+    selection: Selection, ids: list[int], followers: set[int]
+) -> RetryResult:
+    rows = selection.rows
+    plan = db.retry_transient(rows.db, RERUN_FOR, RetryPlan.read, rows, ids)
     done = RetryResult(set(), {}, set(), set(), set())
     skipped: Skipped = {}
-    without_id = frozenset(selection.without_dedup_id)
-    for is_without_id, run in groupby(selection.in_order(), without_id.__contains__):
+    without_id = frozenset(plan.without_dedup_id)
+    for is_without_id, run in groupby(plan.in_order(), without_id.__contains__):
         if is_without_id:
             # Each in a transaction of its own, since it may wait for the dedup id.
             for pk in run:
-                add(done, _retry_alone(rows, pk, selection, skipped, followers))
+                add(done, _retry_alone(selection, pk, plan, skipped, followers))
             continue
         for some in batches_in_order(list(run)):
             part, newly_skipped = db.retry_transient(
-                rows.db, RERUN_FOR, _retry, rows, some, selection, skipped, followers
+                rows.db, RERUN_FOR, _retry, selection, some, plan, skipped, followers
             )
             add(done, part)
             skipped.update(newly_skipped)
-    if selection.without_dedup_id != without_id:
-        # Jobs have lost their dedup ids since the selection was read, which changes the order.
+    if plan.without_dedup_id != without_id:
+        # Jobs have lost their dedup ids since the plan was read, which changes the order.
         again = sorted({*done.busy, *done.conflicts})
         done.busy.clear()
         done.conflicts.clear()
-        add(done, retry(rows, again, followers))
+        add(done, _retry_in_order(selection, again, followers))
     return done
 
 
 def _retry(
-    rows: QuerySet[Any],
-    ids: list[int],
     selection: Selection,
+    ids: list[int],
+    plan: RetryPlan,
     skipped_before: Skipped,
     followers: set[int],
 ) -> tuple[RetryResult, Skipped]:
@@ -112,46 +120,46 @@ def _retry(
 
     `ids`: predecessors first.
     """
-    done = RetryResult(set(), {}, set(), set(), set())
+    rows, done = selection.rows, RetryResult(set(), {}, set(), set(), set())
     # Not in `skipped_before`, since this transaction may be rolled back and repeated.
     skipped = ChainMap({}, skipped_before)
     with db.write_transaction(rows):
         finished = db.with_ids(rows, ids, **_FINISHED).order_by("pk")
         columns = finished.values_list("pk", "dedup_id", "released_dedup_id", NOW)
-        locked = db.lock_available(columns)
+        locked = selection.lock(columns)
         free = {pk for pk, own, former, _ in locked if own is not None or not former}
-        selection.without_dedup_id.update({pk for pk, *_ in locked} - free)
+        plan.without_dedup_id.update({pk for pk, *_ in locked} - free)
         others = db.with_ids(rows, set(ids) - free).order_by()
         statuses = dict(others.values_list("pk", "status"))
         for pk in ids:
-            obstacle = _obstacle_of(pk, selection, skipped)
+            obstacle = _obstacle_of(pk, plan, skipped)
             if pk in free and obstacle is None:
                 done.retried.add(pk)
             elif pk in free or statuses.get(pk) in FINAL:
-                _skip(pk, obstacle or (Fate.BUSY, None), selection, skipped, done)
+                _skip(pk, obstacle or (Fate.BUSY, None), plan, skipped, done)
             else:
                 (done.unfinished if pk in statuses else done.gone).add(pk)
         if done.retried:
             db.with_ids(rows, done.retried, **_FINISHED).update(**_again(locked[0][-1]))
-        waiting = done.retried & selection.predecessors.keys()
+        waiting = done.retried & plan.predecessors.keys()
         dependencies.wait_again(rows, waiting)
         followers.update(waiting)
     return done, skipped.maps[0]
 
 
-def _obstacle_of(pk: int, selection: Selection, skipped: Skipped) -> Answer | None:
+def _obstacle_of(pk: int, plan: RetryPlan, skipped: Skipped) -> Answer | None:
     """Return why a predecessor of this job was skipped; None if none was."""
-    predecessors = selection.predecessors.get(pk, ())
+    predecessors = plan.predecessors.get(pk, ())
     return next((skipped[one] for one in predecessors if one in skipped), None)
 
 
 def _skip(
-    pk: int, answer: Answer, selection: Selection, skipped: Skipped, done: RetryResult
+    pk: int, answer: Answer, plan: RetryPlan, skipped: Skipped, done: RetryResult
 ) -> None:
     """Record that a finished job is not retried, in the result and for its followers."""
     fate, holder = skipped[pk] = answer
-    if pk in selection.groups:
-        skipped.setdefault(selection.groups[pk], answer)
+    if pk in plan.groups:
+        skipped.setdefault(plan.groups[pk], answer)
     if fate is Fate.CONFLICT:
         done.conflicts[pk] = holder
     else:
@@ -171,23 +179,23 @@ def _again(now: datetime) -> dict[str, Any]:
 
 def parts_of(rows: QuerySet[Any], ids: Iterable[int]) -> list[list[int]]:
     """Divide the ids for a caller that retries them in several calls of retry()."""
-    return Selection.read(rows, ids).independent_parts()
+    return RetryPlan.read(rows, ids).independent_parts()
 
 
 # A job whose dedup id was taken over
 
 
 def _retry_alone(
-    rows: QuerySet[Any],
-    pk: int,
     selection: Selection,
+    pk: int,
+    plan: RetryPlan,
     skipped: Skipped,
     followers: set[int],
 ) -> RetryResult:
     """Retry a job that needs its dedup id back, unless a predecessor was skipped."""
-    done = RetryResult(set(), {}, set(), set(), set())
-    change = partial(_retry_with_id, followers=followers)
-    answer = _obstacle_of(pk, selection, skipped) or take_over.until_decided(
+    rows, done = selection.rows, RetryResult(set(), {}, set(), set(), set())
+    change = partial(_retry_with_id, selection=selection, followers=followers)
+    answer = _obstacle_of(pk, plan, skipped) or take_over.until_decided(
         rows, change, pk
     )
     if answer[0] is Fate.DONE:
@@ -195,26 +203,29 @@ def _retry_alone(
         return done
     status = rows.filter(pk=pk).values_list("status", flat=True).first()
     if status in FINAL:
-        _skip(pk, answer, selection, skipped, done)
+        _skip(pk, answer, plan, skipped, done)
     else:
         (done.gone if status is None else done.unfinished).add(pk)
     return done
 
 
-def _retry_with_id(rows: QuerySet[Any], pk: int, followers: set[int]) -> Answer:
+def _retry_with_id(
+    rows: QuerySet[Any], pk: int, selection: Selection, followers: set[int]
+) -> Answer:
     """Retry a job that has lost its dedup id if it can have it back; else return who has it."""
     mine = db.with_ids(rows, [pk], **_FINISHED)
     columns = (
+        "pk",
         "queue",
         "dedup_id",
         "released_dedup_id",
         dependencies.is_follower(rows),
         NOW,
     )
-    locked = db.lock_available(mine.values_list(*columns))
+    locked = selection.lock(mine.values_list(*columns))
     if not locked:
         return Fate.UNFIT, None
-    queue, own, former, follows, now = locked[0]
+    _, queue, own, former, follows, now = locked[0]
     regained: dict[str, Any] = {}
     if own is None and former is not None:
         fate, holder = take_over.take_over(rows, queue, former)
@@ -246,16 +257,16 @@ class RunNowResult(NamedTuple):
     gone: set[int]
 
 
-def run_now(rows: QuerySet[Any], ids: list[int]) -> RunNowResult:
-    """Make the delayed jobs of these ids due now, and return what became of each."""
+def run_now(selection: Selection) -> RunNowResult:
+    """Make the delayed jobs of the selection due now, and return what became of each."""
     done = RunNowResult(set(), set(), set(), set(), set())
-    return in_batches(done, _run_now, rows, ids)
+    return in_batches(done, partial(_run_now, selection), selection.rows, selection.ids)
 
 
-def _run_now(rows: QuerySet[Any], ids: list[int]) -> RunNowResult:
+def _run_now(selection: Selection, rows: QuerySet[Any], ids: list[int]) -> RunNowResult:
     with db.write_transaction(rows):
         delayed = _delayed(rows, ids).order_by("pk")
-        found = db.lock_available(delayed.values_list("pk", NOW))
+        found = selection.lock(delayed.values_list("pk", NOW))
         made_due = {pk for pk, _ in found}
         if made_due:
             event = changes.event_by_user(changes.MADE_DUE, found[0][-1])

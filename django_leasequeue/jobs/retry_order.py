@@ -22,7 +22,7 @@ Node = int | str
 
 
 @dataclass(slots=True)
-class Selection:
+class RetryPlan:
     """The jobs to retry, and how they depend on each other. Read without locks."""
 
     ids: set[int]
@@ -33,27 +33,27 @@ class Selection:
     predecessors: dict[int, list[Node]] = field(default_factory=dict)
 
     @classmethod
-    def read(cls, rows: QuerySet[Any], ids: Iterable[int]) -> "Selection":
+    def read(cls, rows: QuerySet[Any], ids: Iterable[int]) -> "RetryPlan":
         """Read the groups, dependencies and dedup ids of these jobs."""
-        selection = cls(set(ids))
+        plan = cls(set(ids))
         is_follower = dependencies.is_follower(rows)
         columns = "pk", "status", "group", "dedup_id", "released_dedup_id", is_follower
         named = dependencies.table(rows).values_list(
             "job_id", "predecessor_id", "group"
         )
-        for some in batches(selection.ids):
+        for some in batches(plan.ids):
             followers = []
             jobs = db.with_ids(rows, some).order_by().values_list(*columns)
             for pk, status, group, own, former, follows in jobs:
                 if status in FINAL and own is None and former is not None:
-                    selection.without_dedup_id.add(pk)
+                    plan.without_dedup_id.add(pk)
                 if group is not None:
-                    selection.groups[pk] = group
+                    plan.groups[pk] = group
                 if follows:
                     followers.append(pk)
             for pk, job, group in named.filter(job_id__in=followers):
-                selection.predecessors.setdefault(pk, []).append(job or group)
-        return selection
+                plan.predecessors.setdefault(pk, []).append(job or group)
+        return plan
 
     def in_order(self) -> list[int]:
         """Return the ids, each after those of its predecessors.

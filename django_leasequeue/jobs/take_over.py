@@ -12,6 +12,7 @@ from django.db import Error, IntegrityError, transaction
 from django.db.models import QuerySet
 
 from django_leasequeue import clock, db, dedup
+from django_leasequeue.jobs import deferred
 from django_leasequeue.jobs.actions import RERUN_FOR
 from django_leasequeue.jobs.duplicates import release_ids
 
@@ -74,6 +75,8 @@ def take_over(rows: QuerySet[Any], queue: str, dedup_id: str) -> Answer:
     if not (dedup.holds(holder) and db.reads_are_fresh(connection)):
         same = db.with_ids(rows, [holder.pk], queue=queue, dedup_id=dedup_id)
         locked = db.lock_available(dedup.with_window(same))
+        if locked and deferred.apply_now(rows, [holder.pk]):
+            locked = db.lock_available(dedup.with_window(same))
         if not locked:
             return Fate.BUSY, None
         holder = locked[0]

@@ -45,16 +45,16 @@ MOST_NAMED = 10
 MOST_COUNTED = 1000
 
 
-def why(rows: QuerySet[Any], pk: Any) -> list[Cause]:
-    """Return why the job of this id is not running, or what it does instead.
+def why(rows: QuerySet[Any], identity: dict[str, Any]) -> list[Cause]:
+    """Return why a job is not running, or what it does instead. `identity`: see identity.py.
 
     At least one cause; what holds it back now comes first. At most seven statements, however
     large the tables are: each uses an index, and none waits for a lock. A limited job takes one
     more for its rates, and two for each concurrency key.
     """
-    view = read_view(rows, pk)
+    view = read_view(rows, identity)
     if view is None:
-        return [_gone(rows, pk)]
+        return [_gone(rows, identity["pk"])]
     status = view.row["status"]
     if status in FINAL:
         return _outdated_failure(view) or causes_of_ended(view)

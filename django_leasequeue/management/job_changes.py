@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
-from django.db.models import BigIntegerField
+from django.db.models import BigIntegerField, QuerySet
 
 from django_leasequeue.jobs import actions, followers, retry
 from django_leasequeue.jobs.actions import Action, batches
@@ -144,7 +144,8 @@ def change_jobs(change: Change, console: Console) -> str | None:
     """Choose the jobs, ask, change them, and tell; return what could not be done."""
     action = change.action
     options = {name: console.arguments[f"new_{name}"] for name in change.options}
-    found = _found(console, change.statuses)
+    matching = chosen(console, None if console.arguments["ids"] else change.statuses)
+    found = _found(console, matching)
     if change.options:
         _check(console, options, found)
     if found and not _is_confirmed(console, action.label, found):
@@ -153,8 +154,9 @@ def change_jobs(change: Change, console: Console) -> str | None:
     became["gone"].update(set(console.arguments["ids"]) - found.keys())
     is_retry = action is actions.RETRY
     for some in retry.parts_of(console.jobs, found) if is_retry else batches(found):
-        jobs = Job.objects.using(console.database).filter(pk__in=some)
-        result = getattr(jobs, action.method)(**options)
+        # With the filters: a job may have changed while the question was open.
+        result = getattr(matching.filter(pk__in=some), action.method)(**options)
+        became["gone"].update(set(some).difference(*result))
         for field, ids in became.items():
             ids.update(getattr(result, field))
     told = action.told.items()
@@ -182,7 +184,7 @@ def _check(console: Console, options: dict[str, Any], found: Iterable[int]) -> N
             console.warnings.text(text)
 
 
-def _found(console: Console, statuses: list[str]) -> dict[int, Any]:
+def _found(console: Console, jobs: QuerySet[Job]) -> dict[int, Any]:
     """Return status, task and queue of each job that is meant, by id."""
     arguments = console.arguments
     if not arguments["ids"] and not is_filtered(console):
@@ -197,7 +199,6 @@ def _found(console: Console, statuses: list[str]) -> dict[int, Any]:
         )
     if len(set(arguments["ids"])) > limit:
         raise wrong(f"More ids are named than --limit allows ({limit:,}): name fewer.")
-    jobs = chosen(console, None if arguments["ids"] else statuses)
     if arguments["ids"]:
         # No job has another, which some drivers can't even ask for.
         ids = [pk for pk in arguments["ids"] if 0 < pk <= BigIntegerField.MAX_BIGINT]

@@ -27,7 +27,7 @@ from django_leasequeue.fields import (
 from django_leasequeue.history import Event
 from django_leasequeue.jobs.causes import Cause
 from django_leasequeue.jobs.changes import LONGEST_STEP
-from django_leasequeue.jobs.identity import same_job
+from django_leasequeue.jobs.identity import identity_of, same_job
 from django_leasequeue.jobs.wait import result_of, timeout_error, wait_for
 from django_leasequeue.managers import JobManager, JobQuerySet, alters_data
 from django_leasequeue.states import AWAITS_SLOT, FINAL, GROUP_WAITS, Status
@@ -354,8 +354,7 @@ class Job(models.Model):
 
         Reads the current row, not this instance.
         """
-        rows = self._rows()
-        return type(self).objects.using(rows.db).why(self.pk)
+        return type(self).objects.using(self._rows().db)._why(identity_of(self))
 
     async def awhy(self) -> list[Cause]:
         """See why()."""

@@ -257,9 +257,19 @@ def test_178_what_changes_while_a_user_reads_the_page(admin_client):
     Job.objects.filter(pk=ended.pk).cancel()
     html = confirmed(admin_client, html, url=f"{JOBS}?status__exact=pending")
     assert f"1 job was not changed, since it is not there any more: {gone.pk}." in html
-    assert f"1 job was not changed, since it had ended: {ended.pk}." in html
+    assert f"since it no longer matches the filters: {ended.pk}." in html
     assert "1 job is cancelled." in html
     assert list(Job.objects.pending()) == [later]
+
+
+def test_a_job_that_leaves_the_filtered_list_while_a_user_reads_the_page(admin_client):
+    retried, failed = JobFactory.create_batch(2, failed=True)
+    url = f"{JOBS}?status__exact=failed"
+    html = asked(admin_client, "remove", retried, failed, url=url)
+    retried.retry()
+    html = confirmed(admin_client, html, url)
+    assert f"no longer matches the filters: {retried.pk}." in html
+    assert states() == ["pending"]
 
 
 def test_a_status_of_a_newer_release(admin_client):

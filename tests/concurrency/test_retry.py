@@ -80,9 +80,9 @@ def test_a_locked_row_is_passed_over():
     with locked([held, finished]):
         real = _retry
 
-        def removed_meanwhile(rows, ids, *more):
+        def removed_meanwhile(selection, ids, *more):
             Job.objects.filter(pk=gone.pk).delete()
-            return real(rows, ids, *more)
+            return real(selection, ids, *more)
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(retry_module, "_retry", removed_meanwhile)

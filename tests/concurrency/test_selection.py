@@ -1,13 +1,16 @@
 """An action leaves a job alone that stopped matching its filter after the queryset was read."""
 
 import pytest
+from django.core.management import CommandError, call_command
 
 from django_leasequeue.jobs import actions
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.models import Job
+from django_leasequeue.outcomes import Succeeded
 from tests.factories import JobFactory
 from tests.helpers import in_thread, paused
 from tests.job_rows import claim, row
+from tests.tasks import add
 
 
 def racing(action, rival):
@@ -49,6 +52,39 @@ def test_force_release():
 
     selected = Job.objects.filter(worker="hung")
     assert racing(selected.force_release, claim_again).busy == {job.pk}
+
+
+@pytest.mark.parametrize("released_dedup_id", [None, "k"])
+def test_retry(released_dedup_id):
+    job = JobFactory(failed=True, released_dedup_id=released_dedup_id)
+
+    def succeed():
+        job.retry()
+        Job.objects.settle([(*claim(), Succeeded("7"))])
+        Job.objects.update(dedup_id=None, released_dedup_id=released_dedup_id)
+
+    assert racing(Job.objects.filter(status="failed").retry, succeed).busy == {job.pk}
+
+
+def test_run_now():
+    job, _ = add.using(delay=600).dispatch(1, 2)
+    assert racing(Job.objects.filter(queue="default").run_now, move).busy == {job.pk}
+
+
+def test_remove():
+    job = JobFactory(failed=True)
+    assert racing(Job.objects.filter(status="failed").remove, job.retry).busy == {
+        job.pk
+    }
+
+
+def test_the_command_keeps_its_filters(monkeypatch):
+    job = JobFactory(failed=True)
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    monkeypatch.setattr("builtins.input", lambda question: job.retry() or "y")
+    with pytest.raises(CommandError, match="1 job was not changed"):
+        call_command("jobs", "delete", "--status", "failed")
+    assert row(job)["status"] == "pending"
 
 
 def test_a_job_that_changed_and_still_matches_is_selected():

@@ -383,6 +383,8 @@ def test_176_retry_tells_of_each_kind(jobs):
         "unfinished": [failed.pk],
         "locked": [],
         "gone": [],
+        "left_cancelled": [],
+        "cancelled_again": [],
     }
 
 

@@ -539,6 +539,11 @@ def test_followers():
         assert jobs.start_after_groups(known).started == 1
         assert dependencies.needed(jobs, [first.pk]) == {first.pk}
     assert_cheap(seen)
+    jobs.filter(dependencies__group="a").cancel()
+    late = JobFactory(using="other", group="a", succeeded=True)
+    with watched("other") as seen, db.write_transaction(jobs):
+        assert dependencies.before_removal(jobs, [late.pk]) == set()
+    assert_cheap(seen)
 
 
 def test_a_result():

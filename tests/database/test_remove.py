@@ -7,6 +7,7 @@ from asgiref.sync import async_to_sync
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import actions
 from django_leasequeue.jobs import remove as remove_module
+from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.models import GroupWait, Job, Step
 from tests.admin.pages import step_of
 from tests.factories import JobFactory
@@ -60,9 +61,9 @@ def test_in_steps_and_what_is_gone(monkeypatch):
     monkeypatch.setattr(actions, "ROWS", 2)
     jobs = JobFactory.create_batch(5, failed=True)
     gone_id = jobs[0].pk
+    selection = Selection(Job.objects.all()._everything(), Job.objects.all())
     jobs[0].delete()
-    rows = Job.objects.using("default")._everything()
-    done = remove_module.remove(rows, [gone_id, *ids(jobs[1:])])
+    done = remove_module.remove(selection)
     assert done == (set(ids(jobs[1:])), set(), set(), set(), {gone_id})
     assert table() == {}
 

@@ -6,6 +6,7 @@ from asgiref.sync import async_to_sync
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import actions, retry
+from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.models import Job
 from tests.factories import JobFactory
 from tests.job_rows import claim, ids, row, table
@@ -48,11 +49,11 @@ def test_what_is_not_delayed_is_told_and_left(monkeypatch):
     rest = [JobFactory(**{kind: True}, **later) for kind in kinds]
     gone = JobFactory()
     gone_id = gone.pk
+    selected = Job.objects.filter(pk__in=ids([due, *delayed, *rest, gone]))
+    selection = Selection(selected._everything(), selected)
     gone.delete()
     before = table()
-    rows = Job.objects.using("default")._everything()
-    every = [due, *delayed, *rest]
-    done = retry.run_now(rows, [*ids(every), gone_id])
+    done = retry.run_now(selection)
     assert done == (set(ids(delayed)), {due.pk}, set(ids(rest)), set(), {gone_id})
     after = table()
     for one in (due, other, *rest):

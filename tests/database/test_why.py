@@ -201,6 +201,13 @@ def test_a_job_that_is_delayed_in_a_new_round_awaits_no_retry():
     assert causes(job)[0].kind is Kind.DUE_LATER
 
 
+def test_a_stranger_with_the_id_of_an_instance():
+    job, _ = add.dispatch(1, 2)
+    Job.objects.update(nonce=job.nonce + 1)
+    assert [cause.kind for cause in job.why()] == [Kind.GONE]
+    assert Job.objects.why(job.pk)[0].kind is not Kind.GONE
+
+
 def test_lease_past(worker):
     """With who could recover it: here one worker, then none."""
     job = JobFactory(expired=True)
