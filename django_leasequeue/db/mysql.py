@@ -124,7 +124,7 @@ WHERE status = 'running' AND processing_token = %(token)s
 # INTERVAL() finds a row's place among the sorted ids by binary search. A CASE or a JSON object
 # would be read whole for each row.
 _HELD = """
-    id IN %(ids)s AND processing_token = ELT(INTERVAL(id, {ids}), {tokens})
+    id IN %(ids)s AND processing_token = ELT(INTERVAL(id, {firsts}), {tokens})
     AND status = 'running' AND NOT rerun
     AND processing_until > UTC_TIMESTAMP(6) + INTERVAL %(buffer)s SECOND
 """

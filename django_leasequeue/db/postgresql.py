@@ -183,7 +183,7 @@ UPDATE leasequeue_job SET
 WHERE id = ANY(ARRAY(
     SELECT id FROM leasequeue_job
     WHERE id = ANY(%(ids)s::bigint[])
-        AND processing_token = (%(tokens)s::uuid[])[WIDTH_BUCKET(id, %(ids)s::bigint[])]
+        AND processing_token = (%(tokens)s::uuid[])[WIDTH_BUCKET(id, %(firsts)s::bigint[])]
         AND status = 'running' AND NOT rerun
         AND processing_until > STATEMENT_TIMESTAMP() + %(buffer)s * INTERVAL '1 second'
     FOR UPDATE SKIP LOCKED))

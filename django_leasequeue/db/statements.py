@@ -24,6 +24,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import lru_cache
+from itertools import groupby
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -508,9 +509,20 @@ def _settle_in_two(
 def _guards_in_order(
     successes: Mapping[int, Success], ids: list[int], quote: str
 ) -> dict[str, str]:
-    """Return these ids, and the token of each between quotes, as comma-separated lists."""
-    tokens = f"{quote},{quote}".join([successes[pk][0] for pk in ids])
-    return {"ids": ",".join(map(str, ids)), "tokens": f"{quote}{tokens}{quote}"}
+    """Return these sorted ids, and the token of each, as comma-separated lists.
+
+    Neighbours mostly share a token, and a long list is slow to parse. So `tokens`, between quotes,
+    has one entry for each stretch of ids with the same token, and `firsts` has its first id.
+    """
+    firsts, tokens = [], []
+    for token, stretch in groupby(ids, lambda pk: successes[pk][0]):
+        firsts.append(str(next(stretch)))
+        tokens.append(f"{quote}{token}{quote}")
+    return {
+        "ids": ",".join(map(str, ids)),
+        "firsts": ",".join(firsts),
+        "tokens": ",".join(tokens),
+    }
 
 
 def _times_in_order(successes: Mapping[int, Success], ids: list[int]) -> dict[str, str]:

@@ -360,7 +360,7 @@ def test_a_commit_lost_with_its_connection_is_no_attempt(monkeypatch):
 def test_a_lost_commit_that_cannot_be_looked_for_is_no_attempt(monkeypatch):
     job = claimed_row()
     commits(monkeypatch, connection_lost())
-    with failing(connection_lost(), match="LIMIT 1", times=9) as looks:
+    with failing(connection_lost(), match="lasts", times=9) as looks:
         ended = run(write, job=job)
     assert looks
     assert_no_attempt(job, ended)

@@ -2,12 +2,13 @@
 
 import threading
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 
 from django_leasequeue import chain
 from django_leasequeue.exceptions import JobRunAborted
-from django_leasequeue.jobs import steps
+from django_leasequeue.jobs import settle, steps
 from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import (
@@ -86,6 +87,16 @@ def test_nor_do_the_tokens_of_many_neighbours():
     found = verdicts([(job, Succeeded(str(job.id))) for job in (lost, *others)])
     assert found == [Verdict.LOST] + [Verdict.WRITTEN] * 60
     assert row(new) == before
+
+
+def test_successes_of_interleaved_claims_are_written_by_one_update():
+    for priority in 1, 1, 2, 1, 3, 3, 2:
+        JobFactory(priority=priority)
+    jobs = [*claim(2), *claim(2), *claim(3)]
+    with mock.patch.object(settle, "_settle_others", side_effect=AssertionError):
+        found = verdicts([(job, Succeeded(str(job.id))) for job in jobs])
+    assert found == [Verdict.WRITTEN] * 7
+    assert all(row(job)["result"] == job.id for job in jobs)
 
 
 @each_outcome
