@@ -20,13 +20,14 @@ class Comparison:
         self.calls = []
         self._explained = {}
 
-    def step(self, call_):
+    def step(self, call_, compare=True):
         """Make the call, check followers, compare, let a TICK pass, and return the answer."""
         self.calls.append(call_)
         try:
             answer = self.apply(call_)
             self.apply(call("check_followers"))
-            self.compare()
+            if compare:
+                self.compare()
             self.apply(call("sleep", seconds=TICK))
         except Exception as error:
             error.calls = self.calls

@@ -35,7 +35,7 @@ def _failure(calls):
     comparison = Comparison()
     try:
         for call in calls:
-            comparison.step(call)
+            comparison.step(call, compare=call is calls[-1])
     except Exception as error:
         return error
     return None
@@ -47,7 +47,9 @@ def _kind(error):
 
 
 def _fewer(calls):
-    """Yield the calls with one of them left out or unpacked, from the last to the first."""
+    """Yield the calls with some of them left out or one unpacked, from the last to the first."""
+    for start in reversed(range(0, len(calls) - 4, 4)):
+        yield calls[:start] + calls[start + 4 :]
     for index in reversed(range(len(calls))):
         for items in ([], *_unpacked(calls[index])):
             if len(calls) > 1 or items:
