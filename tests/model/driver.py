@@ -246,8 +246,8 @@ class Driver:
     def remove(self, jobs):
         return _sorted_ids(self._chosen(jobs).remove())
 
-    def prune(self):
-        removed = dict(Job.objects.prune())
+    def prune(self, **options):
+        removed = dict(Job.objects.prune(**options))
         Job.objects.prune_slots()
         return removed
 
@@ -379,6 +379,8 @@ class Driver:
 
     def _read(self, job, steps):
         superseded_by = job.superseded_by
+        if job.status == "running":
+            assert json.loads(self._runs[job.pk, job.claims].args) == job.args
         return {
             **{name: getattr(job, name) for name in _COLUMNS},
             **{name: _seconds(getattr(job, name)) for name in _TIMES},

@@ -279,7 +279,7 @@ class RandomCalls:
         return {"jobs": jobs} | ({"claims": {jobs[0]: 1}} if self._maybe(1, 4) else {})
 
     def prune(self):
-        return {}
+        return self._one_of([{}, {}, {}, {"queue": "default"}, {"dry_run": True}])
 
     def pause(self):
         return {"queue": self._one_of([job.queue for job in self._model.jobs.values()])}

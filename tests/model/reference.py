@@ -445,7 +445,7 @@ class Model:
         chosen = sorted(self._named(jobs), key=lambda job: job.status != "pending")
         return _sort(chosen, remove)
 
-    def prune(self):
+    def prune(self, queue=None, dry_run=False):
         """Remove finished jobs that are past their retention; count them by status."""
         finished = [job for job in self.jobs.values() if job.status not in UNFINISHED]
         newer, removed = Counter(), Counter()
@@ -454,9 +454,11 @@ class Model:
             kind = job.status, job.queue, job.task
             is_past = job.finished_at + age <= self.now or newer[kind] >= (count or inf)
             newer[kind] += 1
-            if is_past and not self._in_window(job) and not self._is_needed(job):
-                self._delete(job)
+            is_kept = self._in_window(job) or self._is_needed(job)
+            if is_past and not is_kept and queue in (None, job.queue):
                 removed[job.status] += 1
+                if not dry_run:
+                    self._delete(job)
         return dict(removed)
 
     def pause(self, queue):

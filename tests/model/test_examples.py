@@ -1,11 +1,24 @@
-"""Fixed calls on which the real queue once disagreed with the reference model."""
+"""Fixed calls for the reference model and the real queue. Most are from failures of the machine.
 
+Each step compares the two. The assertions state the right answer, so the model can't drift either.
+"""
+
+import pytest
+
+from tests.model import shrinking
 from tests.model.comparison import Comparison
-from tests.model.reference import call
+from tests.model.reference import Model, call
+
+KEY = [("k", 1)]
+CLAIM = call("claim", token=1, queues=["default"])
 
 
-def test_life_of_a_job():
-    step = Comparison().step
+@pytest.fixture
+def step():
+    return Comparison().step
+
+
+def test_life_of_a_job(step):
     assert step(call("dispatch", name=1, dedup={"id": "a"})) == (1, "added")
     assert step(call("dispatch", name=2, after=[1])) == (2, "added")
     assert step(call("claim", token=1, queues=["default"], limit=5)) == {(1, 1)}
@@ -14,3 +27,79 @@ def test_life_of_a_job():
     assert step(call("claim", token=2, queues=["default"])) == {(2, 1)}
     assert step(call("predecessors", run=(2, 1))) == [(1, "succeeded", 7)]
     assert step(call("job_wait", job=1)) == 7
+
+
+def test_rerun_after_cancel_in_a_transaction(step):
+    step(call("dispatch", name=1, dedup={"id": "a"}))
+    step(CLAIM)
+    rerun = call("dispatch", name=2, dedup={"id": "a", "rerun": True})
+    step(call("atomic", calls=[call("cancel", jobs=[1]), rerun]))
+    step(call("settle", outcomes=[((1, 1), "Cancelled", None)]))
+    assert step(call("why", job=1)) == {"next"}
+
+
+def test_force_release_after_cancel_in_a_transaction(step):
+    step(call("dispatch", name=1))
+    step(CLAIM)
+    calls = [call("cancel", jobs=[1]), call("force_release", jobs=[1])]
+    assert step(call("atomic", calls=calls)) == [{"requested": {1}}, {"cancelled": {1}}]
+
+
+def test_replace_within_a_batch(step):
+    specs = [
+        {"name": 1, "dedup": {"id": "a"}},
+        {"name": 2, "arg": 1, "dedup": {"id": "a", "replace": True}},
+    ]
+    assert step(call("dispatch_many", specs=specs)) == [(1, "added"), (1, "replaced")]
+
+
+def test_job_delayed_in_a_new_round_awaits_no_retry(step):
+    step(call("dispatch", name=1))
+    step(CLAIM)
+    step(call("settle", outcomes=[((1, 1), "Failed", None)]))
+    step(call("retry", jobs=[1]))
+    step(call("change", jobs=[1], delay=930))
+    assert step(call("why", job=1)) == {"due_later"}
+
+
+def test_retry_after_supersede_in_a_transaction(step):
+    step(call("dispatch", name=1, concurrency=KEY))
+    supersede = call("dispatch", name=2, concurrency=KEY, supersedes=True)
+    step(call("atomic", calls=[supersede, call("retry", jobs=[1])]))
+    assert step(call("job_wait", job=1)) == ("raises", "WaitTimeout")
+
+
+def test_why_of_a_job_that_was_rolled_back(step):
+    step(call("atomic", calls=[call("dispatch", name=1)], commit=False))
+    step(call("dispatch", name=2))  # on SQLite it gets the same id
+    assert step(call("why", job=1)) == {"gone"}
+
+
+def test_rerun_request_clears_the_superseded_mark(step):
+    step(call("dispatch", name=1, dedup={"id": "a"}, concurrency=KEY))
+    step(CLAIM)
+    step(call("dispatch", name=2, concurrency=KEY, supersedes=True))
+    assert step(call("why", job=1)) == {"running", "superseded"}
+    step(call("dispatch", name=3, dedup={"id": "a", "rerun": True}))
+    assert step(call("why", job=1)) == {"running"}
+
+
+def test_batch_of_groups_that_wait_for_each_other(step):
+    specs = [
+        {"name": 1, "group": "g", "after_group": "h"},
+        {"name": 2, "group": "h", "after_group": "g"},
+    ]
+    assert step(call("dispatch_many", specs=specs)) == ("raises", "ValueError")
+
+
+def test_a_disagreement_is_found_and_shrunk(monkeypatch):
+    monkeypatch.setattr(Model, "run_now", Model.cancel)
+    specs = [{"name": 2, "priority": 1}, {"name": 3, "delay": 930, "group": "g"}]
+    calls = [
+        call("dispatch", name=1),
+        call("atomic", calls=[call("dispatch_many", specs=specs)]),
+        call("run_now", jobs=[3]),
+    ]
+    error = shrinking.shrink(calls)
+    assert [one.verb for one in error.calls] == ["dispatch", "run_now"]
+    assert error.calls[0].arguments == {"name": 3}
