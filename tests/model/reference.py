@@ -545,12 +545,21 @@ class Model:
             if is_lost and job.queue in queues:
                 self._lose_worker(job, alone=job.suspect)
         self._expire(self.jobs.values())
-        runs = set()
+        runs, chosen = set(), self._named({name for name, _ in started or ()})
         for job in self._ready(queues, alone):
-            stays = started is not None and (job.name, job.claims + 1) not in started
             if len(runs) == limit or self._full_limits(job):
                 continue
-            if not (stays and self._may_wait_its_turn(job)):
+            # Limited jobs and others are claimed separately, and may overtake each other.
+            is_overtaken = (
+                (len(chosen) == limit or job.limits)
+                and limit > 1
+                and any(
+                    one.is_limited != job.is_limited and one.priority == job.priority
+                    for one in chosen
+                )
+            )
+            may_stay = is_overtaken or self._may_wait_its_turn(job)
+            if started is None or job in chosen or not may_stay:
                 runs.add(self._start(job, token))
         return runs
 

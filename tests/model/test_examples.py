@@ -92,6 +92,15 @@ def test_batch_of_groups_that_wait_for_each_other(step):
     assert step(call("dispatch_many", specs=specs)) == ("raises", "ValueError")
 
 
+def test_one_claim_takes_jobs_without_a_rate_together(step):
+    step(call("dispatch", name=1))
+    step(call("dispatch", name=2, rate=[("r", 1, 930)]))
+    step(call("dispatch", name=3))
+    assert step(call("claim", token=1, queues=["default"], limit=2)) == {(1, 1), (3, 1)}
+    step(call("dispatch", name=4))
+    assert step(call("claim", token=2, queues=["default"])) == {(2, 1)}
+
+
 def test_a_disagreement_is_found_and_shrunk(monkeypatch):
     monkeypatch.setattr(Model, "run_now", Model.cancel)
     specs = [{"name": 2, "priority": 1}, {"name": 3, "delay": 930, "group": "g"}]
