@@ -51,7 +51,12 @@ def watched(using):
 
     def wrapper(execute, sql, params, many, context):
         nonlocal busy
-        if busy or sql.split()[0] not in ("SELECT", "UPDATE", "DELETE", "WITH"):
+        if busy or sql.lstrip("(").split()[0] not in (
+            "SELECT",
+            "UPDATE",
+            "DELETE",
+            "WITH",
+        ):
             return execute(sql, params, many, context)
         busy = True
         try:

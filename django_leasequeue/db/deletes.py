@@ -39,6 +39,7 @@ from django_leasequeue.db.errors import (
 from django_leasequeue.db.locks import (
     force_index,
     lock_available,
+    lock_dedup_entries,
     without_index,
     write_transaction,
 )
@@ -100,7 +101,7 @@ def _remove(
     ):
         met = rows.filter(without_index(condition, using=rows.db))
         found = met.filter(pk__in=ids).order_by("pk")
-        free = [pk for (pk,) in lock(found.values_list("pk"))]
+        free = lock_dedup_entries(rows, [pk for (pk,) in lock(found.values_list("pk"))])
         if not free:
             return set()
         by_django = others_see_deletes(rows.model)

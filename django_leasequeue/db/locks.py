@@ -135,6 +135,28 @@ def lock_if_unchanged(
     return lock_rows(found)
 
 
+def lock_dedup_entries(rows: models.QuerySet[Any], ids: list[int]) -> list[int]:
+    """Lock the dedup index entries of these locked jobs without waiting; return the jobs it could.
+
+    For a delete on InnoDB. There a dispatch that has lost its insert keeps the entry locked, and
+    next waits for the row, so a delete that waited for the entry would deadlock with it.
+    """
+    if transaction.get_connection(rows.db).vendor != "mysql" or not ids:
+        return ids
+    holders = with_ids(rows, ids, dedup_id__isnull=False).order_by()
+    by_queue: defaultdict[str, dict[int, str]] = defaultdict(dict)
+    for pk, queue, dedup_id in holders.values_list("pk", "queue", "dedup_id"):
+        by_queue[queue][pk] = dedup_id
+    busy: set[int] = set()
+    for queue, dedup_ids in by_queue.items():
+        entries = rows.filter(queue=queue, dedup_id__in=dedup_ids.values()).order_by()
+        locked = lock_available(
+            entries.values_list("pk", flat=True), "leasequeue_dedup"
+        )
+        busy |= dedup_ids.keys() - locked
+    return [pk for pk in ids if pk not in busy]
+
+
 def with_ids(
     rows: models.QuerySet[Any], ids: Iterable[int], **condition: Any
 ) -> models.QuerySet[Any]:

@@ -8,6 +8,10 @@ The holder is the job whose row has the id. Its hold may have ended since: dedup
 tells. It is locked by primary key because a worker's writes lock the row, then
 the index entry: a locking read through the dedup index locks them the other way round, which
 deadlocks on InnoDB.
+
+One case starts from the index all the same. A lost insert leaves the winner's index entry locked on
+InnoDB, and at REPEATABLE READ only a locking read through that entry can see the winner. So
+whatever removes a job skips it while its entry is locked: see db.locks.lock_dedup_entries().
 """
 
 import logging

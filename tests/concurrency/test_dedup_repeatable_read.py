@@ -1,0 +1,114 @@
+"""On InnoDB a dispatch can lock the holder's index entry before its row, beside workers.
+
+That happens after a lost insert, and always at REPEATABLE READ if the snapshot hides the holder.
+"""
+
+from itertools import islice
+
+import pytest
+from django.conf import settings
+from django.db import connection, transaction
+
+from django_leasequeue import Dedup
+from django_leasequeue.db import deletes
+from django_leasequeue.jobs import dispatch
+from django_leasequeue.jobs.settle import Verdict
+from django_leasequeue.models import Job
+from django_leasequeue.outcomes import Succeeded
+from tests.callers import caller
+from tests.helpers import DEADLINE, DEPTH, paused
+from tests.interleavings import Actor, explore
+from tests.job_rows import claim
+from tests.tasks import add
+
+pytestmark = pytest.mark.skipif(
+    settings.DATABASE not in ("mysql", "mariadb"), reason="InnoDB's own"
+)
+
+REMOVALS = {
+    "prune": lambda: Job.objects.prune().total(),
+    "remove": lambda: len(Job.objects.finished().remove().removed),
+}
+
+
+@pytest.fixture(autouse=True)
+def no_retention(settings):
+    settings.LEASEQUEUE = {"RETENTION": {"succeeded": 0}}
+
+
+def use_snapshots():
+    with connection.cursor() as cursor:
+        cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        if connection.mysql_is_mariadb:
+            # Otherwise MariaDB refuses the locking read, with an error that the manual lists.
+            cursor.execute("SET SESSION innodb_snapshot_isolation = OFF")
+
+
+def running_holder():
+    add.using(dedup="k").dispatch(1, 2)
+    [run] = claim()
+    return run
+
+
+def finish(run):
+    return Job.objects.settle([(run, Succeeded("3"))])[0].verdict
+
+
+def rerun():
+    return add.using(dedup=Dedup("k", rerun=True, replace=True)).dispatch(3, 4)
+
+
+@pytest.mark.parametrize("name", REMOVALS)
+def test_a_removal_skips_a_holder_whose_index_entry_is_locked(name):
+    """The removal has the row and the dispatch has the entry: waiting would deadlock."""
+    with caller() as view, caller() as worker:
+        view.do(use_snapshots)
+        view.begin()
+        view.do(Job.objects.count)
+        finish(running_holder())
+        with paused(dispatch, "_winner_is_hidden") as lost:
+            done = view.start(rerun)
+            lost.wait()
+            with paused(deletes, "lock_dedup_entries") as locked:
+                removed = worker.start(REMOVALS[name])
+                locked.wait()
+                lost.resume()
+                view.wait_until_blocked()
+        assert done.result(DEADLINE).added
+        assert removed.result(DEADLINE) == 0
+        view.commit()
+
+
+@pytest.mark.parametrize("work", ["settle", *REMOVALS])
+def test_no_order_of_statements_fails_or_loses_the_dispatch(work):
+    view, worker = Actor("view"), Actor("worker")
+
+    def prepare():
+        Job.objects.all().delete()
+        block = transaction.atomic()
+        view.thread.submit(lambda: (block.__enter__(), Job.objects.count())).result(
+            DEADLINE
+        )
+        run = running_holder()
+        if work != "settle":
+            finish(run)
+
+        def dispatch_and_commit():
+            try:
+                return rerun().outcome
+            finally:
+                block.__exit__(None, None, None)
+
+        return dispatch_and_commit, REMOVALS.get(work, lambda: finish(run))
+
+    try:
+        view.thread.submit(use_snapshots).result(DEADLINE)
+        orders = islice(explore([view, worker], prepare), 8 * DEPTH**3)
+        for (outcome, answer), schedule in orders:
+            assert outcome in ("added", "rerun"), schedule
+            assert answer in (0, 1, Verdict.WRITTEN, Verdict.BUSY), schedule
+            [job] = Job.objects.exclude(status="succeeded")
+            assert (job.next_args or job.args) == [3, 4], schedule
+    finally:
+        view.close()
+        worker.close()
