@@ -11,7 +11,8 @@ from collections import defaultdict
 from functools import partial
 from typing import Any
 
-from django.db.models import QuerySet
+from django.db.models import BigIntegerField, QuerySet
+from django.db.models.functions import Coalesce, Greatest
 
 from django_leasequeue import clock, db
 from django_leasequeue.fields import NOW
@@ -98,7 +99,11 @@ def _supersede(
                 groups[status, newest[key]].append(pk)
         for (status, by), some in groups.items():
             if status == Status.RUNNING:
-                columns = {**NO_RERUN, "superseded_by": by}
+                # The marks of two dispatches may be written in either order.
+                newer = Greatest(
+                    Coalesce("superseded_by", 0), by, output_field=BigIntegerField()
+                )
+                columns = {**NO_RERUN, "superseded_by": newer}
             else:
                 event = changes.event_by_user(changes.SUPERSEDED, locked[0][-1], job=by)
                 columns = {**changes.cancelled(), **event}

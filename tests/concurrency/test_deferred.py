@@ -40,6 +40,17 @@ def test_the_worker_renews_while_the_transaction_lasts():
     assert (after["superseded_by"], after["suppressed"]) == (newer.pk, 2)
 
 
+def test_the_mark_names_the_newest_job_whichever_commits_last():
+    job = newest.dispatch(1, 2).job
+    claim()
+    with caller() as slow:
+        slow.begin()
+        slow.do(newest.dispatch, 3, 4)
+        last = newest.dispatch(5, 6).job
+        slow.commit()
+    assert row(job)["superseded_by"] == last.pk
+
+
 def test_a_job_that_gets_another_key_is_not_superseded():
     """The dispatch has found it without a lock, under its old key."""
     job = add.using(dedup="k", concurrency="doc").dispatch(1, 2).job
