@@ -500,3 +500,15 @@ def test_the_command_line():
     assert json.loads(jobs("group", "g", "--json"))["followers"][0]["id"] == job.pk
     with pytest.raises(CommandError, match="group"):
         jobs("group", "")
+
+
+def test_a_stranger_with_the_id_of_an_enqueued_result_is_not_followed(settings):
+    pytest.importorskip("django.tasks")
+    from tests.django_tasks import answer
+
+    settings.LEASEQUEUE = {"TASK_MODULES": ["tests.django_tasks"]}
+    result = answer.enqueue()
+    follow(result)
+    Job.objects.filter(pk=result.id).update(nonce=-1)
+    with pytest.raises(JobGone):
+        follow(result)

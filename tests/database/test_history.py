@@ -336,3 +336,12 @@ def test_of_many_steps_the_newest(monkeypatch):
     events = [event for event in job.timeline() if "step" in event.kind.value]
     assert [event.kind for event in events] == [Kind.MORE_STEPS, Kind.STEP, Kind.STEP]
     assert [event.data["name"] for event in events[1:]] == ["zwei", "drei"]
+
+
+def test_a_result_that_could_not_be_stored():
+    with temporary_task(lambda: object(), name="tests.unstorable") as task:
+        job, _ = task.dispatch()
+        run_jobs(raises=False)
+    events = {event.kind: event for event in job.timeline()}
+    assert "object" in events[Kind.RESULT_NOT_STORED].detail
+    assert Kind.SUCCEEDED in events
