@@ -40,6 +40,7 @@ from django_leasequeue.db.locks import (
     force_index,
     lock_available,
     lock_dedup_entries,
+    with_ids,
     without_index,
     write_transaction,
 )
@@ -100,7 +101,7 @@ def _remove(
         _brief_transaction(rows.db),
     ):
         met = rows.filter(without_index(condition, using=rows.db))
-        found = met.filter(pk__in=ids).order_by("pk")
+        found = with_ids(met, ids).order_by("pk")
         free = lock_dedup_entries(rows, [pk for (pk,) in lock(found.values_list("pk"))])
         if not free:
             return set()
