@@ -9,7 +9,6 @@ import contextlib
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime
-from functools import partial
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar, Unpack
 from uuid import UUID
@@ -259,7 +258,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
             pairs = zip(new, repeat(DispatchOutcome.ADDED))
             return list(map(tuple.__new__, repeat(Dispatch), pairs))
         prepared = [job for series in batch for job in series.jobs()]
-        if any(spec.after is not None for spec in listed):
+        if any(spec.after is not None or spec.after_group for spec in listed):
             prepare_followers(listed, prepared, rows.db)
         with db.saying_what_to_migrate(rows):
             done = jobs.dispatch.dispatch_many(rows, prepared)
@@ -612,14 +611,18 @@ class JobQuerySet(VerbQuerySet["Job"]):
         doesn't change, such as the group. Raises WaitTimeout, and WaitInTransaction unless all
         have ended already.
         """
-        wait = self._wait(timeout)
-        return self._waited(wait, wait.sync())
+        wait, counts = self._wait(timeout)
+        if not wait.sync():
+            raise self._timeout_error(wait)
+        return counts
 
     @queryset_only
     async def await_all(self, timeout: Duration | None = None) -> dict[Status, int]:
         """Async version of wait(). It does not block the event loop."""
-        wait = self._wait(timeout)
-        return await sync_to_async(self._waited)(wait, await wait.on_loop())
+        wait, counts = self._wait(timeout)
+        if not await wait.on_loop():
+            raise await sync_to_async(self._timeout_error)(wait)
+        return counts
 
     def why(self, pk: int) -> list[causes.Cause]:
         """Explain why the job with this id is not running, or what it is doing.
@@ -639,17 +642,26 @@ class JobQuerySet(VerbQuerySet["Job"]):
         """See why()."""
         return await sync_to_async(self.why)(pk)
 
-    def _wait(self, timeout: Duration | None) -> Wait:
+    def _wait(self, timeout: Duration | None) -> tuple[Wait, dict[Status, int]]:
+        """Return the wait for these jobs, and a dict that has their counts once it is over."""
         self._refuse_combined()
         rows = self._everything()
-        return Wait(partial(have_ended, self.using(rows.db), rows), timeout)
+        mine = self.using(rows.db)
+        counts: dict[Status, int] = {}
 
-    def _waited(self, wait: Wait, over: bool) -> dict[Status, int]:
+        def is_over() -> bool:
+            if not have_ended(mine, rows):
+                return False
+            counts.update(mine.counts())
+            # A job may just have been added or retried.
+            return not counts[Status.PENDING] and not counts[Status.RUNNING]
+
+        return Wait(is_over, timeout), counts
+
+    def _timeout_error(self, wait: Wait) -> WaitTimeout:
         numbers = self.using(self._everything().db).counts()
-        if not over:
-            left = numbers[Status.PENDING] + numbers[Status.RUNNING]
-            raise WaitTimeout(f"{left} of {sum(numbers.values())} jobs", wait.timeout)
-        return numbers
+        left = numbers[Status.PENDING] + numbers[Status.RUNNING]
+        return WaitTimeout(f"{left} of {sum(numbers.values())} jobs", wait.timeout)
 
     def _select(self) -> Selection:
         self._refuse_combined()

@@ -103,6 +103,8 @@ def action_for(wanted: PreparedJob, holder: Any) -> DuplicateAction:
     if holder.status == Status.RUNNING and asked.rerun:
         outcome = DispatchOutcome.RERUN
         columns["rerun"] = True
+        if holder.superseded_by is not None:
+            columns["superseded_by"] = None  # this dispatch is the newer one
         if asked.replace:
             columns |= {
                 "next_args": wanted.values["args"],

@@ -32,11 +32,11 @@ def test_case_178_a_locked_row_holds_up_no_other_row():
     held, gone, ended = JobFactory(), JobFactory(), JobFactory()
     real = _cancel
 
-    def changed_meanwhile(rows, ids):
+    def changed_meanwhile(*arguments):
         Job.objects.filter(pk=gone.pk).delete()
         end = {"status": "succeeded", "finished_at": DatabaseNow()}
         Job.objects.filter(pk=ended.pk).update(**end)
-        return real(rows, ids)
+        return real(*arguments)
 
     with locked([held]), pytest.MonkeyPatch.context() as patch:
         patch.setattr(cancel_module, "_cancel", changed_meanwhile)

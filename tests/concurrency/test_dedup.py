@@ -438,12 +438,12 @@ def test_a_holder_that_is_removed_between_look_and_take_over():
 def test_why_holders_are_locked_by_primary_key(broken, monkeypatch):
     """Who removes a job has locked its row, and then needs its entry in the dedup index."""
     if broken:
-        decide = jobs.dispatch._pass_inside
+        decide = jobs.dispatch._pass_one
 
         def through_the_index(rows, wanted, deadline, hidden):
             return decide(rows, wanted, deadline, True)
 
-        monkeypatch.setattr(jobs.dispatch, "_pass_inside", through_the_index)
+        monkeypatch.setattr(jobs.dispatch, "_pass_one", through_the_index)
     job = holder(succeeded=True, dedup_id="k")
     errors = []
     with caller() as pruner, caller() as other:

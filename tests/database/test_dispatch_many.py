@@ -594,3 +594,10 @@ def test_other_database():
     assert outcomes(answers) == ["added", "added"]
     assert len(table()) == 1
     assert set(table(using="other")) == set(ids(answer.job for answer in answers))
+
+
+def test_groups_that_wait_for_each_other_by_after_group_alone():
+    specs = [add.using(group=a, after_group=b).spec(1, 2) for a, b in ("gh", "hg")]
+    with pytest.raises(ValueError, match="would wait for each other"):
+        many(specs)
+    assert not Job.objects.exists()

@@ -428,7 +428,9 @@ def assert_pruned_cheaply(seen):
     for statement in seen:
         if TABLE not in statement.sql:
             continue
-        if " IN (" in statement.sql or not statement.sql.startswith("SELECT"):
+        if "`dedup_id` IN (" in statement.sql:
+            assert statement.indexes == {"leasequeue_dedup"}, statement
+        elif " IN (" in statement.sql or not statement.sql.startswith("SELECT"):
             assert PRIMARY in statement.indexes, statement
         else:
             assert statement.indexes == {"leasequeue_finished"}, statement

@@ -78,6 +78,11 @@ def test_a_retry_by_hand_clears_the_mark(run):
     assert row(run)["status"] == "pending"
 
 
+def test_a_later_request_for_a_rerun_clears_the_mark(run):
+    add.using(dedup=Dedup("k", rerun=True)).dispatch(3, 3)
+    assert row(run)["superseded_by"] is None
+
+
 def test_an_earlier_request_for_a_rerun_is_superseded_too(run):
     add.using(dedup=Dedup("k", rerun=True, replace=True)).dispatch(3, 3)
     newest.using(delay=3600).dispatch(4, 4)

@@ -7,6 +7,7 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection, transaction
 
+from django_leasequeue import managers
 from django_leasequeue.exceptions import (
     JobFailed,
     JobGone,
@@ -349,3 +350,16 @@ def test_jobs_of_a_task_under_all_its_names():
         JobFactory()
         assert set(Job.objects.of_task(task)) == jobs
         assert set(Job.objects.of_task("tests.old")) == jobs
+
+
+def test_a_job_that_is_retried_before_the_jobs_are_counted_is_waited_for():
+    job = JobFactory(failed=True)
+
+    def wait():
+        with pytest.raises(WaitTimeout, match="1 of 1 jobs"):
+            Job.objects.all().wait(0)
+
+    with paused(managers, "have_ended", after=True) as pause, in_thread(wait):
+        pause.wait()
+        job.retry()
+        pause.resume()
