@@ -145,14 +145,13 @@ class JobGone(NoResult):
 class ResultNotStored(NoResult):
     """A predecessor has succeeded, but its return value could not be stored.
 
-    `reason` says why. It is "" if a worker of an earlier release ran the predecessor.
+    `reason` says why.
     """
 
-    def __init__(self, job_id: int, reason: str = "") -> None:
+    def __init__(self, job_id: int, reason: str) -> None:
         self.job_id, self.reason = job_id, reason
-        why = reason or "it was not JSON, or too large. The worker's log has the cause."
         super().__init__(
-            f"Job {job_id} has succeeded, but its result was not stored: {why}"
+            f"Job {job_id} has succeeded, but its result was not stored: {reason}"
         )
 
 

@@ -72,7 +72,11 @@ def _result(rows: QuerySet[Any], pk: int, text: str | None) -> Any:
     """Return the result of a job that has succeeded, or raise ResultNotStored."""
     if text is None:
         row = rows.filter(pk=pk).values_list("events", "round").first()
-        raise ResultNotStored(pk, why_result_not_stored(*row) if row else "")
+        if row is None:
+            raise JobGone(pk)
+        if reason := why_result_not_stored(*row):
+            raise ResultNotStored(pk, reason)
+        return None  # loaddata and save() store the result None as NULL
     result = read_json(text)
     if isinstance(result, BrokenJSON):
         raise ResultNotStored(pk, "the text in its row is not JSON.")

@@ -83,8 +83,8 @@ def test_the_cause_is_that_of_the_current_round():
 
     assert read_after(Succeeded(None, "too large.")) == (job.pk, "too large.")
     assert read_after(Succeeded("null")) is None
-    # As a worker of an earlier release drops a result: without an event.
-    assert read_after(Succeeded(None)) == (job.pk, "")
+    Job.objects.get(pk=job.pk).save()  # like loaddata, this stores None as NULL
+    assert predecessors(Job.objects.all(), follower.pk)[0].result is None
 
 
 def test_a_result_that_another_program_broke_raises():
