@@ -489,7 +489,10 @@ class Model:
 
     def wait(self, jobs):
         """Return the counts by status, as jobs.wait(timeout=0) does."""
-        chosen = self._expire(self._named(jobs))
+        chosen = self._named(jobs)
+        unfinished = [job for job in chosen if job.status in UNFINISHED]
+        if unfinished and self._has_expired(unfinished[-1]):  # it polls the newest
+            self._expire(unfinished)
         if any(job.status in UNFINISHED for job in chosen):
             raise Raises("WaitInTransaction" if self.in_transaction else "WaitTimeout")
         return dict(Counter(job.status for job in chosen))
