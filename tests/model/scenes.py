@@ -1,0 +1,180 @@
+"""Scenes for pairs.py in which features meet. Jobs 1 to 7 exist at first; 8 and 9 are new."""
+
+from itertools import combinations_with_replacement, product
+
+from tests.model.pairs import CHECK, Scene
+from tests.model.reference import call
+
+
+def dispatch(name, **options):
+    return call("dispatch", name=name, **options)
+
+
+def claim(token=9, **options):
+    return call("claim", token=token, queues=["default"], **options)
+
+
+def settle(job, outcome="Succeeded", value=None):
+    return call("settle", outcomes=[((job, 1), outcome, value)])
+
+
+def atomic(*calls, commit=True):
+    return call("atomic", calls=list(calls), commit=commit)
+
+
+def run(job, outcome="Succeeded"):
+    return [call("claim_job", token=job, job=job), settle(job, outcome)]
+
+
+def _states(first):
+    """Return the calls that bring the job of the dispatch `first` into each state."""
+    return {
+        "pending": [first],
+        "running": [first, claim(1)],
+        "lost": [first, claim(1), call("sleep", seconds=3600)],
+        "finished": [first, *run(1), call("sleep", seconds=3600)],
+    }
+
+
+# What else can happen to job 1 in each state.
+RIVALS = {
+    "pending": {
+        "claim": claim(),
+        "cancel": call("cancel", jobs=[1]),
+        "change": call("change", jobs=[1], arg=7, delay=150),
+        "move": call("change", jobs=[1], queue="other"),
+        "remove": call("remove", jobs=[1]),
+    },
+    "running": {
+        "success": settle(1),
+        "failure": settle(1, "Failed"),
+        "retry_later": settle(1, "RetryLater", 930),
+        "release": call("release", token=1, how="stopped"),
+        "force_release": call("force_release", jobs=[1]),
+        "cancel": call("cancel", jobs=[1]),
+        "renew": call("renew", token=1),
+        "step": call("record_step", run=(1, 1), step="a"),
+    },
+    "lost": {"claim": claim()},
+    "finished": {
+        "retry": call("retry", jobs=[1]),
+        "remove": call("remove", jobs=[1]),
+        "prune": call("prune"),
+    },
+}
+RULES = {
+    "skip": {},
+    "replace": {"replace": True},
+    "postpone": {"replace": True, "postpone": True},
+    "rerun": {"rerun": True, "replace": True},
+    "extend": {"ttl": 930, "until": "finished", "extend": True},
+}
+
+
+def _duplicate(name, rule, **options):
+    dedup = {"id": "a", **RULES[rule]}
+    delay = 150 * name if rule == "postpone" else 0
+    return dispatch(name, arg=name, delay=delay, dedup=dedup, **options)
+
+
+def _dedup():
+    holder = dispatch(1, dedup={"id": "a", "ttl": 930, "until": "finished"})
+    states = {"free": [], **_states(holder)}
+    del states["lost"]
+    rules = combinations_with_replacement(RULES, 2)
+    for state, (one, other) in product(states, rules):
+        pair = _duplicate(8, one), _duplicate(9, other)
+        yield f"{state}-{one}-{other}", Scene(states[state], *pair)
+    for (state, setup), rule in product(_states(holder).items(), RULES):
+        for name, rival in RIVALS[state].items():
+            yield f"{state}-{rule}-{name}", Scene(setup, _duplicate(8, rule), rival)
+
+
+def _replace_with_key(name, key):
+    return _duplicate(name, "replace", concurrency=[(key, 1)])
+
+
+def _keys():
+    setup = [_replace_with_key(1, "k")]
+    same, other = _replace_with_key(8, "k"), _replace_with_key(9, "l")
+    yield "same-other", Scene(setup, same, other)
+    yield "other-claim", Scene(setup, other, claim())
+    full = [dispatch(2, concurrency=[("l", 1)]), claim(2), *setup]
+    yield "full-claim", Scene(full, other, claim())
+    yield "full-success", Scene(full, other, settle(2))
+    derived = [dispatch(1, task="derived", arg=1)]
+    change = call("change", jobs=[1], arg=2)
+    yield "change-old_id", Scene(derived, change, dispatch(8, task="derived", arg=1))
+    yield "change-new_id", Scene(derived, change, dispatch(8, task="derived", arg=2))
+
+
+def _superseding(name):
+    return dispatch(name, concurrency=[("k", 1)], supersedes=True)
+
+
+def _supersedes():
+    older = dispatch(1, dedup={"id": "a"}, concurrency=[("k", 1)])
+    for state, setup in _states(older).items():
+        rivals = RIVALS[state] | {
+            "supersedes": _superseding(9),
+            "replace": _replace_with_key(9, "l"),
+            "rerun": _duplicate(9, "rerun"),
+        }
+        for name, rival in rivals.items():
+            yield f"{state}-{name}", Scene(setup, _superseding(8), rival)
+    setup, arriving = [_replace_with_key(1, "l")], _replace_with_key(9, "k")
+    yield "arriving", Scene(setup, _superseding(8), arriving)
+
+
+def _actions():
+    for state, setup in _states(dispatch(1, concurrency=[("k", 1)])).items():
+        for (one, first), (other, second) in product(RIVALS[state].items(), repeat=2):
+            is_callers = one in ("cancel", "change", "remove", "retry", "force_release")
+            if is_callers:
+                yield f"{state}-{one}-{other}", Scene(setup, first, second)
+
+
+def _chains():
+    chain = [dispatch(1, dedup={"id": "a"}), dispatch(2, after=[1])]
+    takeover = [dispatch(3, dedup={"id": "a"}), *run(3)]
+    ended = {
+        "failed": [*chain, *run(1, "Failed"), CHECK],
+        "succeeded": [*chain, *run(1), *run(2)],
+    }
+    ended |= {
+        f"{name}_without_id": [*setup, *takeover] for name, setup in ended.items()
+    }
+    retry = call("retry", jobs=[1, 2])
+    rivals = {
+        "check": CHECK,
+        "claim": claim(limit=2),
+        "retry": retry,
+        "dispatch": _duplicate(9, "skip"),
+        "remove": call("remove", jobs=[1]),
+    }
+    for state, (name, rival) in product(ended, rivals.items()):
+        yield f"{state}-retry-{name}", Scene(ended[state], retry, rival)
+    for state in ("failed", "succeeded"):
+        unchecked = [*chain, *run(1, state.title())]
+        yield f"just_{state}-retry-check", Scene(unchecked, retry, CHECK)
+    for state, setup in _states(dispatch(1, task="fleeting")).items():
+        setup = _states(dispatch(1))[state] if state == "finished" else setup
+        for name, rival in RIVALS[state].items():
+            yield f"{state}-follow-{name}", Scene(setup, dispatch(8, after=[1]), rival)
+
+
+def _scenes():
+    for family in (_dedup, _keys, _supersedes, _actions, _chains):
+        for name, scene in family():
+            name = f"{family.__name__.strip('_')}-{name}"
+            yield name, scene
+            yield f"{name}-atomic", scene._replace(first=atomic(scene.first))
+
+
+SCENES = dict(_scenes())
+
+# Scenes in which the real queue once disagreed with the model.
+FOUND = {
+    "rerun_clears_a_mark_that_it_waited_for": SCENES["supersedes-running-rerun-atomic"],
+    "newest_job_is_named_in_the_mark": SCENES["supersedes-running-supersedes"],
+}

@@ -1,0 +1,101 @@
+"""Two calls from two connections end as one of their orders would, or in a documented way.
+
+The usual run has the scenes that matter most, and a few stops of a few random scenes. With a
+higher DEPTH it has every scene, and every stop of more random ones. A failure prints its scene:
+keep it in FOUND of scenes.py.
+"""
+
+import random
+import re
+from pathlib import Path
+
+import pytest
+
+from django_leasequeue.models import Job
+from tests.helpers import DEPTH
+from tests.model.documented_races import Way
+from tests.model.driver import Driver
+from tests.model.pairs import Disagreement, Race, random_scene, two_actors
+from tests.model.scenes import FOUND, SCENES
+
+DOCS = Path(__file__).parents[2] / "docs"
+USUAL = [
+    "dedup-free-replace-replace",
+    "dedup-free-skip-rerun-atomic",
+    "dedup-pending-replace-postpone-atomic",
+    "dedup-pending-replace-cancel",
+    "dedup-pending-postpone-claim",
+    "dedup-pending-skip-change-atomic",
+    "dedup-running-rerun-success",
+    "dedup-running-rerun-cancel-atomic",
+    "dedup-running-extend-retry_later-atomic",
+    "dedup-finished-skip-retry",
+    "dedup-finished-skip-remove-atomic",
+    "keys-same-other",
+    "keys-same-other-atomic",
+    "keys-full-success",
+    "supersedes-pending-claim",
+    "supersedes-pending-replace",
+    "supersedes-running-release-atomic",
+    "actions-running-cancel-retry_later-atomic",
+    "chains-failed_without_id-retry-check",
+    "chains-succeeded_without_id-retry-check",
+    "chains-just_failed-retry-check",
+    "chains-running-follow-success",
+]
+
+
+@pytest.fixture
+def actors():
+    with two_actors() as both:
+        yield both
+
+
+def stop_each_call(actors, scene):
+    race = Race(actors, scene)
+    race.stop_at_each_statement()
+    race.swap()
+    race.stop_at_each_statement()
+
+
+@pytest.mark.parametrize("name", USUAL if DEPTH == 1 else SCENES)
+def test_scene(actors, name):
+    stop_each_call(actors, SCENES[name])
+
+
+@pytest.mark.parametrize("name", FOUND)
+def test_scene_that_once_failed(actors, name):
+    stop_each_call(actors, FOUND[name])
+
+
+@pytest.mark.parametrize("seed", [2] if DEPTH == 1 else range(20 * DEPTH))
+def test_random_scene(actors, seed):
+    stop_each_call(actors, random_scene(random.Random(seed)))
+
+
+@pytest.mark.parametrize("seed", range(1000, 1000 + 5 * DEPTH**2))
+def test_random_scene_with_both_calls_stopped(actors, seed):
+    choices = random.Random(seed)
+    race = Race(actors, random_scene(choices))
+    for _ in range(4):
+        race.run([choices.randint(1, 10), choices.randint(1, 10)])
+        race.swap()
+
+
+def test_a_write_without_a_guard_is_found(actors, monkeypatch):
+    def remove(self, jobs):
+        if Job.objects.filter(status="running").exists():
+            return {"running": set(jobs)}
+        Job.objects.all().delete()
+        return {"removed": set(jobs)}
+
+    monkeypatch.setattr(Driver, "remove", remove)
+    with pytest.raises(Disagreement, match=r"\[\{'removed': \{1\}\}, \{\(1, 1\)\}\]"):
+        stop_each_call(actors, SCENES["actions-pending-remove-claim"])
+
+
+@pytest.mark.parametrize("way", Way)
+def test_each_exception_names_its_section_of_the_docs(way):
+    page, anchor = way.value[0].split("#")
+    headings = re.findall(r"^#+ (.*)", (DOCS / page).read_text(), re.MULTILINE)
+    assert anchor in [heading.lower().replace(" ", "-") for heading in headings]
