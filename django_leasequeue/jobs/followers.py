@@ -161,7 +161,12 @@ def progress_of(rows: QuerySet[Any], claims: dict[int, int]) -> dict[int, Progre
         progress = found[pk]
         needs_all = member_count and not even_if_failed and not claims[pk]
         if needs_all and count_removed(group, member_count, last_id):
-            progress.incomplete_group = group
+            # remove() may have lowered the count, between the reads of the count and the members.
+            recorded = dependencies.table(rows).filter(job_id=pk, group=group)
+            if recorded.filter(member_count=member_count).exists():
+                progress.incomplete_group = group
+            else:
+                progress.left += 1
         for stored, first, count, *_ in [own] if group is None else of_group[group]:
             status = stored or REMOVED
             # Retention may have removed the predecessors of a follower that has run before.

@@ -5,16 +5,19 @@ leaves no trace by itself. The row therefore records how many members the group 
 highest id. Fewer rows up to that id mean that members are gone, whoever has deleted them.
 
 The dispatch records the members. Later ones are recorded when the follower's wait ends, and before
-a job of the group is removed.
+a job of the group is removed. A member that remove() deletes before it has succeeded is taken out
+of the count: it has no result to miss, and the caller wants the group to go on without it.
 """
 
+from bisect import bisect_right
 from collections import defaultdict
 from typing import Any
 
-from django.db.models import Count, Max, Q, QuerySet
+from django.db.models import Count, F, Max, Q, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.jobs.actions import batches
+from django_leasequeue.states import Status
 
 
 def count_removed(
@@ -53,4 +56,24 @@ def record(rows: QuerySet[Any], dependencies: QuerySet[Any]) -> None:
             free = db.lock_available(same.order_by("pk").values_list("pk", flat=True))
             db.with_ids(table, free).update(
                 member_count=new_count, last_member_id=new_last_id
+            )
+
+
+def withdraw(rows: QuerySet[Any], dependencies: QuerySet[Any], ids: set[int]) -> None:
+    """Take these locked jobs out of their groups' counts, unless they have succeeded."""
+    going = db.with_ids(rows, ids, group__isnull=False).exclude(status=Status.SUCCEEDED)
+    by_group = defaultdict(list)
+    for pk, group in going.order_by("pk").values_list("pk", "group"):
+        by_group[group].append(pk)
+    followed = dependencies.filter(group__in=list(by_group), member_count__gt=0)
+    for some in batches(followed.values_list("pk", flat=True)):
+        columns = ("pk", "group", "member_count", "last_member_id")
+        by_number = defaultdict(list)
+        for pk, group, count, last_id in db.lock_rows(
+            db.with_ids(dependencies, some).values_list(*columns)
+        ):
+            by_number[min(count, bisect_right(by_group[group], last_id))].append(pk)
+        for number, alike in by_number.items():
+            db.with_ids(dependencies, alike).update(
+                member_count=F("member_count") - number
             )

@@ -19,7 +19,7 @@ from django_leasequeue import db
 from django_leasequeue.concurrency import slots
 from django_leasequeue.conf.settings import Rule, no_window_lasts
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs import dependencies
+from django_leasequeue.jobs import dependencies, members
 from django_leasequeue.jobs.actions import RERUN_FOR, add, batches
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.states import FINAL, Status
@@ -202,7 +202,12 @@ def _remove(selection: Selection, ids: list[int]) -> RemoveResult:
     keyed = waiting.filter(concurrency_key__isnull=False).order_by()
     keys = dict(keyed.values_list("pk", "concurrency_key"))
     free = Q(status__in=_REMOVABLE) & no_window_lasts()
-    keep = partial(dependencies.before_removal, rows)
+
+    def keep(locked: list[int]) -> set[int]:
+        kept = dependencies.before_removal(rows, locked)
+        members.withdraw(rows, dependencies.table(rows), set(locked) - kept)
+        return kept
+
     removed = db.remove(rows, ids, free, RERUN_FOR, keep, selection.lock)
     # Other jobs of the key may have waited for these to try first.
     slots.freed_on_commit(rows, Counter(keys[pk] for pk in removed if pk in keys))

@@ -1,11 +1,15 @@
 """A follower of a group never gets a part of the results, however members were removed."""
 
+from functools import partial
+
 import pytest
 
 from django_leasequeue import Group
 from django_leasequeue.exceptions import JobWasCancelled
+from django_leasequeue.jobs import followers
 from django_leasequeue.models import Dependency, Job
 from django_leasequeue.testing import run_jobs
+from tests.helpers import in_thread, paused
 from tests.job_rows import row, temporary_task
 from tests.tasks import add
 
@@ -85,12 +89,47 @@ def test_a_member_that_joined_while_the_follower_was_cancelled(collect, settings
     assert job.status == "cancelled"
 
 
-def test_a_pending_member_is_removed_while_followers_wait(collect):
+@pytest.mark.parametrize("late", [False, True], ids=["recorded", "added later"])
+def test_a_pending_member_that_is_removed_by_hand_stops_counting(collect, late):
     member(100)
+    unwanted = None if late else member(20)
+    waiting = [
+        collect.using(even_if_failed=flag).dispatch().job for flag in (False, True)
+    ]
+    assert Job.objects.filter(pk=(unwanted or member(20)).pk).remove().removed
+    run_jobs()
+    assert [job.wait(0) for job in waiting] == [[100], [100]]
+
+
+def test_a_follower_is_resumed_without_a_member_that_was_removed_by_hand(collect):
+    _, unwanted = member(100), member(20)
+    job, _ = collect.dispatch()
+    unwanted.cancel()
+    run_jobs()
+    Job.objects.filter(pk=unwanted.pk).remove()
+    job.retry()
+    run_jobs()
+    assert job.wait(0) == [100]
+
+
+def test_a_removal_between_the_reads_of_the_count_and_of_the_members(collect):
+    member(100)
+    unwanted = member(20)
+    job, _ = collect.dispatch()
+    check = partial(followers.progress_of, Job.objects.all(), {job.pk: 0})
+    with paused(followers, "_statuses_of") as pause, in_thread(check) as other:
+        pause.wait()
+        Job.objects.filter(pk=unwanted.pk).remove()
+        pause.resume()
+        assert not other.result()[job.pk].must_cancel
+
+
+def test_a_pending_member_is_deleted_while_followers_wait(collect):
+    _, lost = member(100), member(20)
     strict, _ = collect.dispatch()
     last, _ = collect.using(after=strict).dispatch()
     lenient, _ = collect.using(even_if_failed=True).dispatch()
-    Job.objects.filter(pk=member(20).pk).remove()
+    Job.objects.filter(pk=lost.pk).delete()
     assert strict.why()[0].data["group"] == "g"
     run_jobs()
     assert strict.why()[0].data["group"] == last.why()[0].data["group"] == "g"
