@@ -339,8 +339,10 @@ class Driver:
         at = _datetime(self.now).isoformat()
         error = {"exception_class": "builtins.OSError", "message": "", "at": at}
         match name:
+            case "Succeeded" if value is None:
+                return outcomes.Succeeded(None, problem="it is not JSON.")
             case "Succeeded":
-                return outcomes.Succeeded(value and json.dumps(value))
+                return outcomes.Succeeded(json.dumps(value))
             case "Failed":
                 return outcomes.Failed(error)
             case "RetryLater":

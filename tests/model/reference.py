@@ -271,10 +271,9 @@ class Model:
         """Return the job that holds the id. A job that has let go of the id loses it now."""
         for job in self.jobs.values():
             if dedup_id and (job.queue, job.dedup_id) == (queue, dedup_id):
-                until_finished = (
-                    job.dedup_hold == "finished" and job.status in UNFINISHED
-                )
-                holds = until_finished or job.dedup_hold == "removed"
+                until = job.dedup_hold
+                is_unfinished = job.status in UNFINISHED
+                holds = until == "removed" or (until == "finished" and is_unfinished)
                 if (holds or self._in_window(job)) and not self._has_expired(job):
                     return job
                 self._expire([job])
@@ -344,9 +343,8 @@ class Model:
             if job.status in UNFINISHED:
                 return "unfinished"
             holders = [holder for other, holder in skipped if _follows(job, other)]
-            if holder := next(iter(holders), None) or self._holder(
-                job.queue, job.released_dedup_id
-            ):
+            wanted = job.queue, job.released_dedup_id
+            if holder := holders[0] if holders else self._holder(*wanted):
                 skipped.append((job, holder))
                 return "conflicts", holder.name
             if job.released_dedup_id:
@@ -438,7 +436,8 @@ class Model:
         def remove(job):
             if reason := obstacle(job) or (self._is_needed(job) and "busy"):
                 return reason
-            self._delete(job)
+            # An unsuccessful job that is removed by hand stops counting as a member of its group.
+            self._delete(job, is_missed=job.status == "succeeded")
             return "removed"
 
         # Pending jobs first: a follower that is removed needs its predecessors no more.
@@ -790,10 +789,10 @@ class Model:
     def _named(self, names):
         return [job for name, job in self.jobs.items() if name in names]
 
-    def _delete(self, job):
+    def _delete(self, job, is_missed=True):
         del self.jobs[job.name]
         for follower in self.jobs.values():
-            if job.group in follower.after:
+            if is_missed and job.group in follower.after:
                 follower.removed_members.append(job.group)
 
     def _in_window(self, job):

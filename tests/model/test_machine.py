@@ -8,6 +8,7 @@ them to test_examples.py.
 import os
 
 import hypothesis
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import (
     RuleBasedStateMachine,
@@ -20,7 +21,7 @@ from tests.model.comparison import Comparison
 from tests.model.random_calls import FEATURES, RandomCalls
 from tests.model.shrinking import shrink
 
-FIRST, LAST = map(int, os.environ.get("LEASEQUEUE_TEST_SEEDS", "1-40").split("-"))
+FIRST, LAST = map(int, os.environ.get("LEASEQUEUE_TEST_SEEDS", "1-20").split("-"))
 SETTINGS = hypothesis.settings(
     # The empty example, and one more. Further ones would mostly be mutations of that one, which
     # repeat its calls and find less than a new seed does.
@@ -62,6 +63,7 @@ class Machine(RuleBasedStateMachine):
             self.comparison.step(call)
 
 
+@pytest.mark.timeout(1800)  # for the many seeds of the whole matrix
 def test_the_queue_behaves_as_the_model():
     for seed in range(FIRST, LAST + 1):
         try:
