@@ -7,7 +7,7 @@ describe is a bug, and gets no entry here.
 
 from copy import deepcopy
 from enum import Enum
-from itertools import takewhile
+from functools import partial
 
 from tests.model.reference import UNFINISHED, call
 
@@ -29,9 +29,9 @@ class Way(Enum):
         "transactions.md#what-a-dispatch-locks",
         "A worker doesn't claim, renew, settle or remove a locked job.",
     )
-    RECOVERY_FIRST = (
+    CLAIM_IN_PARTS = (
         "workers.md#when-a-worker-dies",
-        "A recovered job is pending before a worker claims it.",
+        "A worker recovers lost jobs, and claims each further job, at a moment of its own.",
     )
     BETWEEN_CALLS = (
         "dedup.md#isolation-levels",
@@ -96,6 +96,8 @@ class Replay:
         self.model, self.choices, self.possible = model, choices, possible
         self.questions, self.ways = 0, set()
         self.old_jobs = list(model.jobs)
+        # The writes that the current call has put off until after its commit: (name, write).
+        self.deferred = []
 
     def explains(self, way):
         """Return whether the exception, which a real answer shows, is possible."""
@@ -113,10 +115,12 @@ class Replay:
         return False
 
     def run(self, calls, real, first):
-        running = {n: self.call(calls[n], real[n]) for n in (first, 1 - first)}
-        answers = [None, None]
+        """Return the answers of the two calls, of which the one at index `first` begins."""
+        running = {n: self.whole_call(calls[n], real[n]) for n in (first, 1 - first)}
+        answers, deferred = [None, None], [[], []]
         while running:
             for number, steps in list(running.items()):
+                self.deferred = deferred[number]
                 try:
                     next(steps)
                 except StopIteration as end:
@@ -132,6 +136,36 @@ class Replay:
     def jobs(self):
         return list(self.model.jobs.values())
 
+    def whole_call(self, call_, real):
+        answer = yield from self.call(call_, real)
+        if self.deferred:
+            yield
+            self.write_deferred()
+        return answer
+
+    def is_late(self):
+        """Ask whether a write to a running job is put off. After one, all are."""
+        return bool(self.deferred) or self.happens(Way.LATE_WRITE)
+
+    def write_deferred(self):
+        while self.deferred:
+            name, write = self.deferred.pop(0)
+            if name in self.model.jobs:
+                write(self.model, name)
+
+    def locks_deferred_job(self, call_):
+        """Whether the call changes a job with a deferred write, which is then made first."""
+        after = deepcopy(self.model)
+        after.apply(call_)
+        for name, _ in self.deferred:
+            old, new = self.model.jobs.get(name), after.jobs.get(name)
+            if old and new and old.status == new.status == "running":
+                if new.rerun and new.suppressed != old.suppressed:
+                    return True
+            elif old != new:
+                return True
+        return False
+
     def call(self, call_, real):
         verb, arguments = call_
         if verb == "atomic":
@@ -146,12 +180,9 @@ class Replay:
             )
             return bool(done.keys() & {"cancelled", "requested"})
         if verb in DISPATCHES:
-            return (yield from self.dispatch(call_))
+            return self.dispatch(call_)
         if verb == "claim":
-            if self.happens(Way.RECOVERY_FIRST):
-                self.claim(call("claim", **arguments | {"limit": 0}))
-                yield
-            return self.claim(call_)
+            return (yield from self.claim(real, **arguments))
         if verb in ("prune", "renew", "release"):
             return self.skipping_locked(call_, real)
         way, refusal = _REFUSALS.get(verb, (None, None))
@@ -168,14 +199,17 @@ class Replay:
             for count in range(1, len(calls) + 1):
                 if answers and self.happens(Way.BETWEEN_CALLS):
                     yield
-                shared, self.model = self.model, deepcopy(self.model)
+                shared = self.model, self.deferred
+                self.model, self.deferred = deepcopy(self.model), list(self.deferred)
                 *_, answer = _finish(self.atomic(real[:count], calls[:count]))
                 answers.append(answer)
-                self.model = shared
+                self.model, self.deferred = shared
             return answers
         for one, its_real in zip(calls, real, strict=True):
             if answers and self.happens(Way.BETWEEN_CALLS):
                 yield
+            if self.deferred and one.verb != "atomic" and self.locks_deferred_job(one):
+                self.write_deferred()
             model = self.model
             was_in_transaction, model.in_transaction = model.in_transaction, True
             answers.append((yield from self.call(one, its_real)))
@@ -200,7 +234,7 @@ class Replay:
         for index, part in enumerate(parts):
             if index:
                 yield
-            answer = yield from self.act(verb, part, arguments)
+            answer = self.act(verb, part, arguments)
             if isinstance(answer, tuple):
                 return answer
             for what, names in answer.items():
@@ -214,13 +248,12 @@ class Replay:
         late = set()
         if verb == "cancel":
             running = {job.name for job in self.jobs if job.status == "running"}
-            if running & set(jobs) and self.happens(Way.LATE_WRITE):
+            if running & set(jobs) and self.is_late():
                 late = running & set(jobs)
         now = [one for one in jobs if one not in late]
         answer = self.model.apply(call(verb, jobs=now, **arguments))
         if late:
-            yield
-            self.model.cancel(late)
+            self.deferred += [(name, _cancel) for name in late]
             answer["requested"] = late
         return answer
 
@@ -241,7 +274,6 @@ class Replay:
         for name, outcome in [answer] if call_.verb == "dispatch" else answer:
             if outcome == "skipped" and self.happens(Way.UNCOUNTED):
                 self.model.jobs[name].suppressed -= 1
-        late = []
         for name, old in before.items():
             job = self.model.jobs[name]
             is_marked = job.superseded_by not in (None, old.superseded_by)
@@ -249,22 +281,11 @@ class Replay:
                 is_new = name not in self.old_jobs
                 if self.happens(Way.BOTH_SURVIVE if is_new else Way.STAYS_LOCKED):
                     self.model.jobs[name] = old
-                elif is_marked and self.happens(Way.LATE_WRITE):
-                    late.append(self.model.jobs[job.superseded_by])
-                    self.model.jobs[name] = old
-        if late:
-            yield
-        for new in late:
-            self.supersede_older_jobs(new)
+                elif is_marked and self.is_late():
+                    self.deferred.append((name, partial(_supersede, job.superseded_by)))
+                    job.superseded_by = old.superseded_by
+                    job.rerun, job.next_arg = old.rerun, old.next_arg
         return answer
-
-    def supersede_older_jobs(self, new):
-        for job in takewhile(lambda job: job.name != new.name, self.jobs):
-            if job.concurrency_key == new.concurrency_key:
-                if job.status == "running":
-                    job.superseded_by, job.rerun, job.next_arg = new.name, False, None
-                else:
-                    self.model.cancel([job.name])
 
     def settle(self, real, outcomes):
         verdicts = []
@@ -277,7 +298,17 @@ class Replay:
                 verdicts += self.model.settle([outcome])
         return verdicts
 
-    def claim(self, call_):
+    def claim(self, real, limit=1, **arguments):
+        runs = set()
+        for early in range(min(limit, len(real) + 1)):
+            if self.happens(Way.CLAIM_IN_PARTS):
+                runs = self.poll(call("claim", **arguments, limit=early, started=real))
+                yield
+                break
+        rest = call("claim", **arguments, limit=limit - len(runs), started=real)
+        return runs | self.poll(rest)
+
+    def poll(self, call_):
         unfinished = [job for job in self.jobs if job.status in UNFINISHED]
         locked = [
             (job, job.queue, job.expires_at)
@@ -319,6 +350,18 @@ _REFUSALS = {
     "progress": (Way.WORKER_SKIPS, False),
     "record_step": (Way.WORKER_SKIPS, "busy"),
 }
+
+
+def _cancel(model, name):
+    model.cancel([name])
+
+
+def _supersede(newer, model, name):
+    job = model.jobs[name]
+    if job.status == "running":
+        job.superseded_by, job.rerun, job.next_arg = newer, False, None
+    else:
+        model.cancel([name])
 
 
 def _finish(steps):

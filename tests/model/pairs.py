@@ -149,7 +149,7 @@ class Race:
                 if not _agrees(one, real, its, model):
                     found.append(f"{one.verb} answers {real}, and the model {its}.")
             if not found and (claim := _claim_of_all(rows)):
-                its = model.apply(claim)
+                its = model.claim(**claim.arguments, started=started)
                 if started != its:
                     found.append(
                         f"The next claim starts {started}, in the model {its}."
@@ -266,7 +266,8 @@ def random_scene(random):
         for _ in range(random.randint(1, 8)):
             model = _after(setup)
             model.check_followers()
-            setup.append(calls.next(random, model))
+            if not _leaves_a_choice(model, one := calls.next(random, model)):
+                setup.append(one)
         model = _after(setup)
         for _ in range(20):
             # Neither call may name a job that the other adds.
@@ -279,6 +280,14 @@ def random_scene(random):
                 pair[1] = CHECK
             if _is_race(model, pair):
                 return Scene(setup, *pair)
+
+
+def _leaves_a_choice(model, call_):
+    """Whether the real queue may start other jobs than the model, which later calls would name."""
+    if call_.verb != "claim":
+        return False
+    fewest = deepcopy(model).claim(**call_.arguments, started=set())
+    return fewest != deepcopy(model).apply(call_)
 
 
 def _is_race(model, pair):

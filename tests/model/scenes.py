@@ -1,8 +1,9 @@
-"""Scenes for pairs.py in which features meet. Jobs 1 to 7 exist at first; 8 and 9 are new."""
+"""Scenes for pairs.py in which features meet. Jobs from 8 on are added by the two calls."""
 
 from itertools import combinations_with_replacement, product
 
 from tests.model.pairs import CHECK, Scene
+from tests.model.random_calls import WORKERS
 from tests.model.reference import call
 
 
@@ -163,18 +164,85 @@ def _chains():
             yield f"{state}-follow-{name}", Scene(setup, dispatch(8, after=[1]), rival)
 
 
+def _followers():
+    """Yield scenes in which job 2 follows job 1, by its id or through its group."""
+    for kind, after in {"job": 1, "group": "g"}.items():
+        first, follower = dispatch(1, group="g"), dispatch(2, after=[after])
+        old = [first, *run(1), call("sleep", seconds=3600)]
+        ended = [first, follower, *run(1), *run(2), call("sleep", seconds=3600)]
+        running = [first, follower, *run(1), claim(2)]
+        for name, rival in RIVALS["finished"].items():
+            yield f"{kind}-follow-{name}", Scene(old, follower, rival)
+            yield f"{kind}-retry-{name}", Scene(ended, call("retry", jobs=[2]), rival)
+            read = call("predecessors", run=(2, 1))
+            yield f"{kind}-read-{name}", Scene(running, rival, read)
+        for outcome in ("Succeeded", "Failed"):
+            unchecked = [first, follower, *run(1, outcome)]
+            for verb, job in product(("retry", "remove", "cancel"), (1, 2)):
+                name = f"{kind}-{outcome.lower()}-{verb}_{job}-check"
+                yield name, Scene(unchecked, call(verb, jobs=[job]), CHECK)
+    for name, wait in {"after": ["g"], "after_group": "g"}.items():
+        unchecked = [dispatch(1, group="g"), dispatch(2, **{name: wait}), *run(1)]
+        yield f"{name}-join-check", Scene(unchecked, dispatch(8, group="g"), CHECK)
+
+
+def _expiry():
+    holder = dispatch(1, dedup={"id": "a"}, expires=150)
+    states = {"expired": [holder, call("sleep", seconds=900)], "pending": [holder]}
+    rivals = RIVALS["pending"] | {"retry": call("retry", jobs=[1])}
+    for state, (name, rival) in product(states, rivals.items()):
+        replace = _duplicate(8, "replace", expires=65)
+        yield f"{state}-replace-{name}", Scene(states[state], replace, rival)
+
+
+def _limits():
+    limits = {
+        "key": {"concurrency": [("k", 1)]},
+        "keys": {"concurrency": [("k", 1), ("l", 1)]},
+        "rate": {"rate": [("r", 1, 930)]},
+    }
+    for kind, limit in limits.items():
+        waiting = [dispatch(1, **limit), dispatch(2, **limit)]
+        by_id = call("claim_job", token=8, job=2)
+        yield f"{kind}-claim-claim", Scene(waiting, claim(8), claim())
+        yield f"{kind}-claim_job-claim", Scene(waiting, by_id, claim())
+        yield f"{kind}-cancel-claim", Scene(waiting, call("cancel", jobs=[1]), claim())
+        yield f"{kind}-success-claim", Scene([*waiting, claim(1)], settle(1), claim())
+
+
+def _batches():
+    def batch(first, ids, rule):
+        specs = [
+            {"name": name, "arg": name, "dedup": {"id": one, **RULES[rule]}}
+            for name, one in enumerate(ids, first)
+        ]
+        return call("dispatch_many", specs=specs)
+
+    for state, setup in {"free": [], **_states(dispatch(1, dedup={"id": "a"}))}.items():
+        for rule in ("skip", "rerun"):
+            mine = batch(8, "ab", rule)
+            yield f"{state}-{rule}-batch", Scene(setup, mine, batch(10, "ba", rule))
+        for name, rival in RIVALS.get(state, {}).items():
+            yield f"{state}-rerun-{name}", Scene(setup, batch(8, "aba", "rerun"), rival)
+
+
 def _scenes():
-    for family in (_dedup, _keys, _supersedes, _actions, _chains):
+    families = [_dedup, _keys, _supersedes, _actions, _chains, _followers]
+    for family in [*families, _expiry, _limits, _batches]:
         for name, scene in family():
             name = f"{family.__name__.strip('_')}-{name}"
             yield name, scene
-            yield f"{name}-atomic", scene._replace(first=atomic(scene.first))
+            if scene.first.verb not in WORKERS:
+                yield f"{name}-atomic", scene._replace(first=atomic(scene.first))
 
 
 SCENES = dict(_scenes())
 
 # Scenes in which the real queue once disagreed with the model.
 FOUND = {
+    "wait_counts_no_unfinished_job": Scene(
+        [dispatch(1), *run(1)], call("wait", jobs=[1]), call("retry", jobs=[1])
+    ),
     "rerun_clears_a_mark_that_it_waited_for": SCENES["supersedes-running-rerun-atomic"],
     "newest_job_is_named_in_the_mark": SCENES["supersedes-running-supersedes"],
 }
