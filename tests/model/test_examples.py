@@ -101,6 +101,23 @@ def test_one_claim_takes_jobs_without_a_rate_together(step):
     assert step(call("claim", token=2, queues=["default"])) == {(2, 1)}
 
 
+def test_replace_sets_the_expiry_of_a_job_that_was_released_unstarted(step):
+    step(call("dispatch", name=1, dedup={"id": "a"}))
+    step(CLAIM)
+    step(call("release", token=1, how="unstarted"))
+    step(call("dispatch", name=2, dedup={"id": "a", "replace": True}, expires=150))
+    step(call("sleep", seconds=900))
+    assert step(call("claim", token=2, queues=["default"])) == set()
+
+
+def test_duplicate_extends_the_expiry_of_a_job_that_was_claimed_just_in_time(step):
+    step(call("dispatch", name=1, dedup={"id": "a"}, expires=65))
+    step(CLAIM)
+    step(call("dispatch", name=2, dedup={"id": "a"}, expires=930))
+    step(call("release", token=1, how="unstarted"))
+    assert step(call("claim", token=2, queues=["default"])) == {(1, 2)}
+
+
 def test_a_disagreement_is_found_and_shrunk(monkeypatch):
     monkeypatch.setattr(Model, "run_now", Model.cancel)
     specs = [{"name": 2, "priority": 1}, {"name": 3, "delay": 930, "group": "g"}]
