@@ -20,9 +20,10 @@ from django.db.models import QuerySet
 from django_leasequeue import db, jobs
 from django_leasequeue.clock import INHERIT, Duration, Expires, Timeout
 from django_leasequeue.concurrency import Concurrencies, Rates, lines, slots
-from django_leasequeue.dedup import Dedup, DispatchOutcome
+from django_leasequeue.dedup import Dedup, DispatchOutcome, expired
 from django_leasequeue.exceptions import WaitTimeout
 from django_leasequeue.jobs import causes, expiry, groups, lease, steps
+from django_leasequeue.jobs.actions import batches
 from django_leasequeue.jobs.cancel import CancelResult, requested
 from django_leasequeue.jobs.change import ChangeKeywords, ChangeResult
 from django_leasequeue.jobs.changes import log_changes
@@ -32,7 +33,7 @@ from django_leasequeue.jobs.dispatch import dispatched, is_plain
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.remove import RemoveResult
 from django_leasequeue.jobs.retry import RetryResult, RunNowResult
-from django_leasequeue.jobs.selection import Selection
+from django_leasequeue.jobs.selection import Selection, unordered
 from django_leasequeue.jobs.settle import SettleResult
 from django_leasequeue.jobs.wait import Wait, have_ended
 from django_leasequeue.outcomes import Outcome
@@ -130,8 +131,7 @@ class VerbQuerySet(models.QuerySet[Row]):
     def _chosen(self) -> tuple[models.QuerySet[Row], list[int]]:
         """Return the whole table's rows, and the ids of those in this queryset."""
         rows = self._everything()
-        mine = self if self.query.is_sliced else self.order_by()
-        ids = mine.using(rows.db).values_list("pk", flat=True)
+        ids = unordered(self).using(rows.db).values_list("pk", flat=True)
         return rows, sorted(set(ids))
 
 
@@ -671,6 +671,10 @@ class JobQuerySet(VerbQuerySet["Job"]):
         """Return _select(), after cancelling expired jobs that no worker has cancelled yet."""
         selection = self._select()
         expiry.cancel_among(selection.rows, selection.expiring)
+        for some in batches(selection.expiring):
+            selection.accept_changes(
+                db.with_ids(selection.rows, some).filter(expired())
+            )
         return selection
 
     def _refuse_combined(self) -> None:

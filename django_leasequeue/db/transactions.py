@@ -132,6 +132,12 @@ def callback_name(call: Callable[..., Any]) -> str:
     return getattr(function, "__qualname__", repr(function))
 
 
+def commits_atomic_block(using: str) -> bool:
+    """Whether an atomic block is open that Django will commit; not with autocommit turned off."""
+    connection = transaction.get_connection(using)
+    return connection.in_atomic_block and connection.commit_on_exit
+
+
 def commit_callbacks(using: str) -> list[Callable[[], Any]]:
     """Return the on_commit() callbacks of the open atomic block, in order."""
     return [

@@ -292,7 +292,7 @@ def not_started() -> dict[str, Any]:
 
     If that was its first claim, `started_at` is emptied, so that the job can still expire.
     """
-    first = When(expires_at__isnull=False, started_at=F("last_attempted_at"), then=None)
+    first = When(started_at=F("last_attempted_at"), then=None)
     return {
         "started_at": Case(
             first, default=F("started_at"), output_field=UTCDateTimeField()

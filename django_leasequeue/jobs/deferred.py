@@ -14,19 +14,31 @@ discards exactly those that were deferred, or applied early, inside it.
 
 from collections.abc import Callable, Collection, Iterable
 from contextvars import copy_context
-from typing import Any, TypeVar
+from itertools import count
+from typing import Any
 
-from django.db import transaction
 from django.db.models import QuerySet
 
 from django_leasequeue import db
 
-T = TypeVar("T")
 Write = Callable[[set[int]], None]
+# Numbers the callbacks in the order of the calls that added them.
+_numbers = count(1)
 
 
-class _DeferredWrite:
-    """An on_commit() callback that writes to the jobs that no later call has locked."""
+class _Callback:
+    """An on_commit() callback of this module."""
+
+    def __init__(self, using: str) -> None:
+        self.using, self.number = using, next(_numbers)
+        first = next(iter(_callbacks(using)), None)
+        # Shared by the transaction's callbacks, and filled by the _AppliedEarly that reach the
+        # commit: by job id, the number up to which the job's deferred writes are done.
+        self.applied: dict[int, int] = {} if first is None else first.applied
+
+
+class _DeferredWrite(_Callback):
+    """Writes to the jobs that no later call of the transaction has locked."""
 
     def __init__(
         self,
@@ -35,40 +47,39 @@ class _DeferredWrite:
         ids: set[int],
         find_more: Callable[[], Iterable[int]],
     ) -> None:
-        self.using, self.write, self.ids, self.find_more = using, write, ids, find_more
+        super().__init__(using)
+        self.write, self.ids, self.find_more = write, ids, find_more
         # The origin that the job's events name is that of the call, not that of the commit.
         self.context = copy_context()
-        self.applied: set[int] = set()
         # Django 5.2 logs a callback that fails by this name.
         self.__qualname__ = db.callback_name(write)
 
     def __call__(self) -> None:
-        # A TestCase calls captured callbacks in the order in which they were added.
-        applied = self.applied.union(
-            *(
-                one.ids
-                for one in _callbacks(self.using, _AppliedEarly)
-                if self in one.writes
-            )
-        )
-        # It also leaves them in the list, where they must not be applied again.
-        ids, self.ids = self.ids, set()
-        self.apply(ids.union(self.find_more()) - applied)
+        # A TestCase leaves its callbacks in the list. So this one must not be applied again, and
+        # the _AppliedEarly after it have not been called yet.
+        ids, self.ids = self.ids.union(self.find_more()), set()
+        uncalled = _applied_up_to(_callbacks(self.using), ids)
+        self.apply(self.outstanding(self.outstanding(ids, self.applied), uncalled))
+
+    def outstanding(self, ids: set[int], applied: dict[int, int]) -> set[int]:
+        """Return the jobs among these for which no later call has applied this write."""
+        return {pk for pk in ids if applied.get(pk, 0) < self.number}
 
     def apply(self, ids: set[int]) -> None:
         if ids:
             self.context.run(self.write, ids)
 
 
-class _AppliedEarly:
-    """An on_commit() callback that takes jobs out of the deferred writes that precede it."""
+class _AppliedEarly(_Callback):
+    """Takes jobs out of all writes that were deferred before it."""
 
-    def __init__(self, writes: set[_DeferredWrite], ids: set[int]) -> None:
-        self.writes, self.ids = writes, ids
+    def __init__(self, using: str, ids: set[int]) -> None:
+        super().__init__(using)
+        self.ids = ids
 
     def __call__(self) -> None:
-        for write in self.writes:
-            write.applied |= self.ids
+        for pk in self.ids:
+            self.applied[pk] = max(self.number, self.applied.get(pk, 0))
 
 
 def defer(
@@ -77,51 +88,62 @@ def defer(
     ids: Iterable[int],
     find_more: Callable[[], Iterable[int]] = set,
 ) -> None:
-    """Call `write(ids)` after the commit, or at once outside an atomic block.
+    """Call `write(ids)` after the commit of the atomic block; at once if Django won't commit one.
 
     `find_more`: called after the commit, for jobs that the transaction could not see. An error
     after the commit is logged and not raised.
     """
     deferred = _DeferredWrite(rows.db, write, set(ids), find_more)
-    if transaction.get_connection(rows.db).in_atomic_block:
-        db.on_commit_before(deferred, _is_not_a_write, using=rows.db)
+    if db.commits_atomic_block(rows.db):
+        db.on_commit_before(
+            deferred, lambda one: not isinstance(one, _Callback), using=rows.db
+        )
     else:
         deferred()
 
 
-def _is_not_a_write(callback: object) -> bool:
-    return not isinstance(callback, _DeferredWrite | _AppliedEarly)
-
-
 def apply_now(rows: QuerySet[Any], locked: Collection[int]) -> bool:
     """Apply the deferred writes to jobs that the transaction has locked; return whether any."""
-    writes = _callbacks(rows.db, _DeferredWrite)
-    if not writes or not locked:
+    callbacks = _callbacks(rows.db)
+    if not callbacks or not locked:
         return False
-    due = _due(rows.db, set(locked))
-    # Also for a write that does not know these jobs yet: it must not find them at the commit.
-    if concerned := {one for one in writes if one in due or one.find_more is not set}:
-        applied = _AppliedEarly(concerned, set(locked))
-        db.on_commit_before(applied, lambda _: True, using=rows.db)
-    for write, ids in due.items():
+    due = _due(callbacks, set(locked))
+    # Even if nothing is due: a write's find_more() must not find these jobs at the commit.
+    applied = _AppliedEarly(rows.db, set(locked))
+    db.on_commit_before(applied, lambda _: True, using=rows.db)
+    for write, ids in due:
         write.apply(ids)
     return bool(due)
 
 
 def jobs_with_writes(rows: QuerySet[Any], ids: Iterable[int]) -> set[int]:
     """Return those of these jobs for which the transaction has deferred a write."""
-    return set[int]().union(*_due(rows.db, set(ids)).values())
+    return {pk for _, some in _due(_callbacks(rows.db), set(ids)) for pk in some}
 
 
-def _due(using: str, ids: set[int]) -> dict[_DeferredWrite, set[int]]:
-    """Return the deferred writes to these jobs in order, each with the jobs that it concerns."""
-    due = {one: one.ids & ids for one in _callbacks(using, _DeferredWrite)}
-    for applied in _callbacks(using, _AppliedEarly):
-        if not applied.ids.isdisjoint(ids):
-            for write in applied.writes & due.keys():
-                due[write] -= applied.ids
-    return {write: some for write, some in due.items() if some}
+def _due(
+    callbacks: list[_Callback], ids: set[int]
+) -> list[tuple[_DeferredWrite, set[int]]]:
+    """Return the outstanding writes to these jobs in order, each with the jobs that it concerns."""
+    writes = [
+        one
+        for one in callbacks
+        if isinstance(one, _DeferredWrite) and not one.ids.isdisjoint(ids)
+    ]
+    applied = _applied_up_to(callbacks, ids) if writes else {}
+    due = [(one, one.outstanding(one.ids & ids, applied)) for one in writes]
+    return [(write, some) for write, some in due if some]
 
 
-def _callbacks(using: str, kind: type[T]) -> list[T]:
-    return [one for one in db.commit_callbacks(using) if isinstance(one, kind)]
+def _applied_up_to(callbacks: list[_Callback], ids: set[int]) -> dict[int, int]:
+    """Return for these jobs the number of the last _AppliedEarly that has them, if any."""
+    applied: dict[int, int] = {}
+    for one in callbacks:
+        if isinstance(one, _AppliedEarly):
+            for pk in one.ids & ids:
+                applied[pk] = max(one.number, applied.get(pk, 0))
+    return applied
+
+
+def _callbacks(using: str) -> list[_Callback]:
+    return [one for one in db.commit_callbacks(using) if isinstance(one, _Callback)]

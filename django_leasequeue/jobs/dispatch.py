@@ -15,7 +15,7 @@ whatever removes a job skips it while its entry is locked: see db.locks.lock_ded
 """
 
 import logging
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
 from functools import partial
@@ -242,7 +242,11 @@ def _may_cancel_a_holder(wanted: list[PreparedJob], known: Holders) -> bool:
     It can supersede that job, or give it an expiry that has passed. The order then matters, so
     such a batch is decided one dispatch at a time.
     """
-    superseded = {one.values["concurrency_key"] for one in wanted if one.supersedes}
+    # By concurrency key, the dedup ids of the dispatches that supersede; None for those without.
+    superseding = defaultdict(set)
+    for one in wanted:
+        if one.supersedes:
+            superseding[one.values["concurrency_key"]].add(one.key)
     for key, places in positions_by_id(wanted).items():
         holder, same = known.get(key), [wanted[place] for place in places]
         if len(same) > 1 and any(isinstance(one.expires, datetime) for one in same):
@@ -252,7 +256,8 @@ def _may_cancel_a_holder(wanted: list[PreparedJob], known: Holders) -> bool:
             keys.add(holder.concurrency_key)
         elif len(same) == 1:
             continue
-        if keys & superseded:
+        # The holder's own duplicates add no job, so they supersede nothing.
+        if any(other != key for one in keys for other in superseding.get(one, ())):
             return True
     return False
 

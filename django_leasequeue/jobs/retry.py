@@ -22,7 +22,13 @@ from django_leasequeue import db, dedup
 from django_leasequeue.exceptions import RetryRefused
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import changes, dependencies, take_over
-from django_leasequeue.jobs.actions import RERUN_FOR, add, batches_in_order, in_batches
+from django_leasequeue.jobs.actions import (
+    RERUN_FOR,
+    add,
+    batches,
+    batches_in_order,
+    in_batches,
+)
 from django_leasequeue.jobs.changes import new_round
 from django_leasequeue.jobs.retry_order import Node, RetryPlan
 from django_leasequeue.jobs.selection import Selection
@@ -77,7 +83,14 @@ def retry(selection: Selection, followers: set[int]) -> RetryResult:
     Of several that want one dedup id, the one that still has it gets it, else the newest.
     Jobs that follow others wait for them again; their ids are added to `followers`.
     """
-    return _retry_in_order(selection, selection.ids, followers)
+    done = _retry_in_order(selection, selection.ids, followers)
+    for some in batches(done.unfinished.intersection(selection.expiring)):
+        # An expired job counts as cancelled, even while a lock delays that write.
+        expired = db.with_ids(selection.rows, some).filter(dedup.expired())
+        busy = set(expired.order_by().values_list("pk", flat=True))
+        done.unfinished.difference_update(busy)
+        done.busy.update(busy)
+    return done
 
 
 def _retry_in_order(

@@ -8,6 +8,7 @@ an action locks its jobs by primary key, and then checks the filter again for th
 from collections.abc import Collection
 from typing import Any
 
+from django.db import transaction
 from django.db.models import QuerySet
 
 from django_leasequeue import db
@@ -25,9 +26,9 @@ class Selection:
 
     def __init__(self, rows: QuerySet[Any], queryset: QuerySet[Any]) -> None:
         self.rows = rows
-        self._queryset = queryset.using(rows.db)
-        if not queryset.query.is_sliced:
-            self._queryset = self._queryset.order_by()
+        self._queryset = unordered(queryset).using(rows.db)
+        # False if the caller's transaction reads from a snapshot, unlike its locking reads.
+        self._is_fresh = db.reads_are_fresh(transaction.get_connection(rows.db))
         self._versions: dict[int, int] = {}
         self.expiring: list[int] = []
         found = self._queryset.values_list("pk", "expires_at", *_VERSION)
@@ -42,20 +43,45 @@ class Selection:
 
         `found`: a values_list() of some of the selected jobs that begins with the primary key.
         """
+        if not self._is_fresh:
+            # InnoDB would then keep the locks of rows that don't match, such as running jobs.
+            found = found.filter(pk__in=[row[0] for row in found])
         locked = db.lock_available(found)
-        if deferred.apply_now(self.rows, [row[0] for row in locked]):
+        ids = {row[0] for row in locked}
+        ids -= self.no_longer_selected(ids, locked=True)
+        if deferred.apply_now(self.rows, ids):
+            self.accept_changes(db.with_ids(self.rows, ids))
             locked = db.lock_available(found.all())
-        unselected = self.no_longer_selected([row[0] for row in locked])
-        return [row for row in locked if row[0] not in unselected]
+        return [row for row in locked if row[0] in ids]
 
-    def no_longer_selected(self, ids: Collection[int]) -> set[int]:
-        """Return those of these jobs that have changed and no longer match the filter."""
+    def no_longer_selected(
+        self, ids: Collection[int], *, locked: bool = False
+    ) -> set[int]:
+        """Return those of these jobs that have changed and no longer match the filter.
+
+        `locked`: whether the transaction has locked them.
+        """
+        read = db.lock_rows if locked and not self._is_fresh else list
         # The filter is not repeated for the others: it may depend on jobs of earlier batches.
-        found = db.with_ids(self.rows, ids).order_by().values_list("pk", *_VERSION)
+        found = read(
+            db.with_ids(self.rows, ids).order_by().values_list("pk", *_VERSION)
+        )
         changed = {row[0] for row in found if hash(row[1:]) != self._versions[row[0]]}
         if not changed:
             return changed
         unsliced = self._queryset.all()
         unsliced.query.clear_limits()
-        matching = unsliced.filter(pk__in=changed).values_list("pk", flat=True)
-        return changed.difference(matching)
+        return changed.difference(
+            read(unsliced.filter(pk__in=changed).values_list("pk", flat=True))
+        )
+
+    def accept_changes(self, jobs: QuerySet[Any]) -> None:
+        """Keep these jobs selected, which the action itself has changed."""
+        for pk, *version in jobs.order_by().values_list("pk", *_VERSION):
+            self._versions[pk] = hash(tuple(version))
+
+
+def unordered(queryset: QuerySet[Any]) -> QuerySet[Any]:
+    """Return the queryset without its ordering, unless that decides which rows it has."""
+    query = queryset.query
+    return queryset if query.is_sliced or query.distinct_fields else queryset.order_by()

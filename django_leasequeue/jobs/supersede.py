@@ -42,8 +42,10 @@ def supersede(rows: QuerySet[Any], wanted: list[PreparedJob], jobs: list[Any]) -
     }
     if not newest:
         return
-    left = _older_jobs(rows, newest)
-    for some in batches(left):
+    older = _older_jobs(rows, newest)
+    left = set(older)
+    # Only these: at REPEATABLE READ, InnoDB would keep the locks of the running ones too.
+    for some in batches(pk for pk in older if older[pk] == Status.PENDING):
         left -= _supersede(rows, newest, some, [Status.PENDING])
     find_more = partial(
         db.retry_transient, rows.db, RERUN_FOR, _older_jobs, rows, newest
@@ -51,19 +53,19 @@ def supersede(rows: QuerySet[Any], wanted: list[PreparedJob], jobs: list[Any]) -
     deferred.defer(rows, partial(_supersede_remaining, rows, newest), left, find_more)
 
 
-def _older_jobs(rows: QuerySet[Any], newest: Newest) -> set[int]:
-    """Return the ids of the older pending and running jobs of these keys, without a lock."""
-    older: set[int] = set()
+def _older_jobs(rows: QuerySet[Any], newest: Newest) -> dict[int, str]:
+    """Return by id the status of the older pending and running jobs of these keys; take no lock."""
+    older = {}
     keys = list(newest)
     for start in range(0, len(keys), ROWS // 2):
         of_keys = rows.filter(concurrency_key__in=keys[start : start + ROWS // 2])
-        of_keys = of_keys.order_by().values_list("pk", "concurrency_key")
+        of_keys = of_keys.order_by().values_list("pk", "concurrency_key", "status")
         pending = of_keys.filter(status=Status.PENDING, blocked__in=BLOCKED_VALUES)
         running = of_keys.filter(status=Status.RUNNING)
         # One statement, so that a job is found even as it moves from one status to the other.
         with db.force_index(rows, "leasequeue_keyed"):
             found = pending.union(running, all=True).order_by()
-            older.update(pk for pk, key in found if pk < newest[key])
+            older.update({pk: status for pk, key, status in found if pk < newest[key]})
     return older
 
 

@@ -40,6 +40,29 @@ def test_the_worker_renews_while_the_transaction_lasts():
     assert (after["superseded_by"], after["suppressed"]) == (newer.pk, 2)
 
 
+@pytest.mark.parametrize("call", ["cancel", "supersede", "retry", "remove"])
+def test_the_worker_renews_beside_a_transaction_at_repeatable_read(call):
+    job = newest.dispatch(1, 2).job
+    [run] = claim()
+    with caller(isolation="REPEATABLE READ") as slow:
+        slow.begin()
+        if call == "supersede":
+            slow.do(newest.dispatch, 3, 4)
+        else:
+            slow.do(getattr(Job.objects.filter(pk=job.pk), call))
+        assert Job.objects.renew(run.token).renewed == {job.pk}
+
+
+def test_a_release_after_a_cancel_at_repeatable_read():
+    job = newest.dispatch(1, 2).job
+    claim()
+    running = Job.objects.running()
+    with caller(isolation="REPEATABLE READ") as view:
+        view.begin()
+        view.do(running.cancel)
+        assert view.do(running.force_release).cancelled == {job.pk}
+
+
 def test_the_mark_names_the_newest_job_whichever_commits_last():
     job = newest.dispatch(1, 2).job
     claim()

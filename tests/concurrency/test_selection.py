@@ -2,14 +2,16 @@
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.db import connection
 
 from django_leasequeue.jobs import actions
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
+from tests.callers import caller
 from tests.factories import JobFactory
 from tests.helpers import in_thread, paused
-from tests.job_rows import claim, row
+from tests.job_rows import claim, expire, locked, row
 from tests.tasks import add
 
 
@@ -105,3 +107,45 @@ def test_a_filter_that_depends_on_jobs_of_an_earlier_batch(monkeypatch):
     urgent = Job.objects.pending().filter(priority=5).values("group")
     done = Job.objects.filter(group__in=urgent).cancel()
     assert done.cancelled == {job.pk for job in jobs}
+
+
+@pytest.mark.skipif(
+    connection.vendor != "mysql", reason="InnoDB locks past its snapshot"
+)
+@pytest.mark.parametrize("still_matches", [False, True])
+def test_a_change_that_the_callers_snapshot_hides(still_matches):
+    job = JobFactory(failed=True)
+    session = (
+        {"innodb_snapshot_isolation": "OFF"} if connection.mysql_is_mariadb else {}
+    )
+    selected = Job.objects.filter(
+        **({"pk": job.pk} if still_matches else {"status": "failed"})
+    )
+    with caller(isolation="REPEATABLE READ", **session) as view:
+        view.begin()
+        view.do(Job.objects.count)
+        job.retry()
+        view.do(selected.remove)
+        view.commit()
+    assert (row(job) is None) is still_matches
+
+
+@pytest.mark.skipif(connection.vendor != "postgresql", reason="DISTINCT ON")
+def test_the_ordering_decides_which_distinct_jobs_are_selected():
+    *_, last = JobFactory.create_batch(3)
+    newest = Job.objects.order_by("task", "-pk").distinct("task")
+    assert newest.cancel().cancelled == {last.pk}
+
+
+def test_a_job_that_the_action_cancels_as_expired_stays_selected():
+    job = JobFactory()
+    expire(job)
+    assert Job.objects.pending().retry().retried == {job.pk}
+
+
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="no row locks")
+def test_an_expired_job_that_is_locked_is_busy():
+    job = JobFactory()
+    expire(job)
+    with locked([job]):
+        assert Job.objects.all().retry().busy == {job.pk}

@@ -3,6 +3,7 @@
 import random
 from collections import Counter
 from datetime import UTC, datetime
+from unittest import mock
 
 import pytest
 from django.conf import settings
@@ -196,6 +197,15 @@ def test_a_batch_equals_its_dispatches_one_by_one(name, inside):
             )
         )
     assert seen[0] == seen[1]
+
+
+def test_duplicates_that_supersede_only_their_own_keys_stay_one_batch():
+    """So that their ids are taken in sorted order, and by one look-up."""
+    specs = [newest(n, n, dedup=f"id {n}", key=f"key {n}") for n in range(4)]
+    dispatch_many(specs[:2])
+    with mock.patch.object(dispatch, "find", wraps=dispatch.find) as find:
+        dispatch_many(specs)
+    assert find.call_count == 1
 
 
 @inside_or_not

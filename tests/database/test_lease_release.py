@@ -40,7 +40,7 @@ def test_a_stop_counts_nothing():
     after = row(job)
     assert after["status"] == Status.PENDING
     changes = {name for name in after if after[name] != before[name]}
-    assert changes == {"status", "processing_token", "processing_until"}
+    assert changes == {"status", "processing_token", "processing_until", "started_at"}
     [again] = claim()
     assert (again.id, again.claims, again.recoveries) == (job.id, 2, 1)
 

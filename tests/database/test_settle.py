@@ -196,8 +196,8 @@ def test_released():
     before = row(job)
     settle(job, Released())
     after = row(job)
-    assert set(changed(before, after)) == LEASE | {"status"}
-    assert after["status"] == Status.PENDING
+    assert set(changed(before, after)) == LEASE | {"status", "started_at"}
+    assert (after["status"], after["started_at"]) == (Status.PENDING, None)
     assert [again.id for again in claim()] == [job.id]
 
 

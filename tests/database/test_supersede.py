@@ -3,6 +3,7 @@
 from datetime import timedelta
 
 import pytest
+from django.db import transaction
 
 from django_leasequeue import Concurrency, Dedup
 from django_leasequeue.db import DatabaseNow
@@ -95,3 +96,16 @@ def test_running_jobs_of_other_keys_are_not_marked():
     [run] = claim()
     newest.dispatch(2, 2)
     assert row(run)["superseded_by"] is None
+
+
+def test_a_transaction_that_is_managed_by_hand_writes_the_mark_itself():
+    newest.dispatch(1, 1)
+    [run] = claim()
+    transaction.set_autocommit(False)
+    try:
+        newer = newest.dispatch(2, 2).job
+        transaction.commit()
+        transaction.rollback()  # which drops callbacks that are still waiting
+    finally:
+        transaction.set_autocommit(True)
+    assert row(run)["superseded_by"] == newer.pk
