@@ -138,7 +138,7 @@ def commits_atomic_block(using: str) -> bool:
     return connection.in_atomic_block and connection.commit_on_exit
 
 
-def commit_callbacks(using: str) -> list[Callable[[], Any]]:
+def commit_callbacks(using: str) -> list[object]:
     """Return the on_commit() callbacks of the open atomic block, in order."""
     return [
         callback for _, callback, _ in transaction.get_connection(using).run_on_commit

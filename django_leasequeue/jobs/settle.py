@@ -24,6 +24,7 @@ from django_leasequeue import db
 from django_leasequeue.concurrency import concurrency_keys, slots
 from django_leasequeue.conf.settings import Rule, no_window_lasts
 from django_leasequeue.exceptions import UnknownTask
+from django_leasequeue.jobs import deferred
 from django_leasequeue.jobs.changes import (
     PendingRequests,
     columns_of,
@@ -32,7 +33,12 @@ from django_leasequeue.jobs.changes import (
     results_of,
     run_times_of,
 )
-from django_leasequeue.jobs.claimed_job import ClaimedJob, read_leases, why_lost
+from django_leasequeue.jobs.claimed_job import (
+    ClaimedJob,
+    own_row,
+    read_leases,
+    why_lost,
+)
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater, Succeeded
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
@@ -90,6 +96,12 @@ def settle(
     Raises the database's error if passing trouble does not pass within 5 s, counted for the
     statement of plain successes and for the transaction of all others.
     """
+    if with_writes:
+        # The task may have cancelled or superseded its own job, and did so before it returned.
+        for job, _ in finished:
+            if deferred.jobs_with_writes(rows, [job.id]):
+                own = own_row(rows, job).values_list("pk", flat=True)
+                deferred.apply_now(rows, db.lock_rows(own))
     results = _settle_all(rows, finished, with_writes, recognise)
     freed: Counter[str] = Counter()
     for (job, _), result in zip(finished, results, strict=True):

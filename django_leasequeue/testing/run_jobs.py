@@ -372,9 +372,13 @@ def committing() -> Iterator[None]:
     For databases on which the test has a transaction open. Each is called once: if the test
     captures on_commit() around the block, it does not find them.
     """
-    with ExitStack() as commits:
+    with ExitStack() as earlier, ExitStack() as commits:
         for connection in _in_transactions():
-            commits.callback(_forget, connection, len(connection.run_on_commit))
+            # Set aside, since a job's deferred writes would move them: see jobs/deferred.py.
+            earlier.callback(
+                setattr, connection, "run_on_commit", connection.run_on_commit
+            )
+            connection.run_on_commit = []
             captured = TestCase.captureOnCommitCallbacks(
                 using=connection.alias, execute=True
             )
@@ -408,11 +412,7 @@ def repairing_transactions(but: str | None = None) -> Iterator[None]:
                 pass  # PostgreSQL's, after an error that Django was not told of
         connection.needs_rollback = False
         connection.savepoint_rollback(mark)
-        _forget(connection, registered)
-
-
-def _forget(connection: Any, registered: int) -> None:
-    del connection.run_on_commit[registered:]
+        del connection.run_on_commit[registered:]
 
 
 def _in_transactions() -> list[Any]:

@@ -2,6 +2,7 @@
 
 import contextlib
 from functools import partial
+from unittest import mock
 
 import pytest
 from django.db import OperationalError, connection, transaction
@@ -10,9 +11,10 @@ from django_leasequeue import Concurrency, Dedup, db, dispatched_by
 from django_leasequeue.jobs import changes
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
+from django_leasequeue.testing import run_jobs
 from django_leasequeue.testing.clock import moving_clock
 from tests.helpers import failing
-from tests.job_rows import claim, lock_wait, row
+from tests.job_rows import claim, lock_wait, row, temporary_task
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -218,3 +220,32 @@ def test_errors_after_the_commit_are_logged_and_spare_other_callbacks(caplog):
     assert called == ["mail"]
     assert "_request" in caplog.text
     assert "divmod" in caplog.text
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+@pytest.mark.parametrize("call", ["cancel", "supersede"])
+def test_a_task_withdraws_the_rerun_of_its_own_job(atomic, call):
+    def work():
+        task.using(dedup=Dedup("k", rerun=True)).dispatch()
+        if call == "cancel":
+            Job.objects.running().cancel()
+        else:
+            supersede().cancel()
+
+    options = {"atomic": atomic, "timeout": 60, "dedup": "k", "concurrency": "c"}
+    with temporary_task(work, name="tests.work", **options) as task:
+        job = task.dispatch().job
+        run_jobs()
+    assert (row(job)["status"], row(job)["round"]) == ("succeeded", 1)
+
+
+def test_run_jobs_leaves_the_earlier_callbacks_of_the_test_alone():
+    def work():
+        supersede()
+
+    with temporary_task(work, name="tests.work") as task, transaction.atomic():
+        transaction.on_commit(called := mock.Mock())
+        task.dispatch()
+        run_jobs()
+        assert called.call_count == 0
+    assert called.call_count == 1
