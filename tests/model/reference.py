@@ -551,34 +551,43 @@ class Model:
         for job in self._ready(queues, alone):
             if len(runs) == limit or self._full_limits(job):
                 continue
-            # Limited jobs and others are claimed separately, and may overtake each other.
-            is_overtaken = (
-                (len(chosen) == limit or job.limits)
-                and limit > 1
-                and any(
-                    one.is_limited != job.is_limited and one.priority == job.priority
-                    for one in chosen
-                )
-            )
-            may_stay = is_overtaken or self._may_wait_its_turn(job)
-            if started is None or job in chosen or not may_stay:
+            if (
+                started is None
+                or job in chosen
+                or not self._may_wait(job, chosen, limit)
+            ):
                 runs.add(self._start(job, token))
         return runs
 
-    def _may_wait_its_turn(self, job):
-        """Whether a job that has room may still wait, behind an earlier job of the same key.
+    def _may_wait(self, job, chosen, limit):
+        """Whether a claim of the `chosen` jobs may skip this one, which has room to start."""
 
-        That job has a smaller limit, or needs another kind of process. The docs allow both orders.
-        """
+        def shares(limits):
+            return {(o.key, o.per) for o in limits} & {
+                (o.key, o.per) for o in job.limits
+            }
+
+        for other in chosen:
+            # Jobs of one key have an order only within their queue.
+            if other.queue != job.queue and shares(other.limits):
+                return True
+            # Limited jobs and others are claimed separately, and may overtake each other.
+            is_rival = len(chosen) == limit or job.limits
+            is_other_kind = other.is_limited != job.is_limited
+            if (
+                limit > 1
+                and is_rival
+                and is_other_kind
+                and other.priority == job.priority
+            ):
+                return True
+        # It may wait its turn behind a job that has a smaller limit, or needs another process.
         jobs = sorted(self.jobs.values(), key=lambda one: one.claim_order)
-        keys = {(one.key, one.per) for one in job.limits}
-        for other in jobs[: jobs.index(job)]:
-            if other.status == "pending" and other.queue == job.queue:
-                is_alike = other.suspect == job.suspect
-                limits = self._full_limits(other) if is_alike else other.limits
-                if any((one.key, one.per) in keys for one in limits):
-                    return True
-        return False
+        return any(
+            shares(self._full_limits(one) if one.suspect == job.suspect else one.limits)
+            for one in jobs[: jobs.index(job)]
+            if one.status == "pending" and one.queue == job.queue
+        )
 
     def claim_job(self, token, job):
         """Start this job, even if it isn't due or its queue is paused. Return the run or None."""

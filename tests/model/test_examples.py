@@ -118,6 +118,18 @@ def test_duplicate_extends_the_expiry_of_a_job_that_was_claimed_just_in_time(ste
     assert step(call("claim", token=2, queues=["default"])) == {(1, 2)}
 
 
+def test_queues_that_share_a_rate_have_no_order(step):
+    rate = [("r", 1, 330)]
+    for name in (1, 2, 3):
+        step(call("dispatch", name=name, rate=rate))
+    step(call("claim", token=1, queues=["default"], limit=10))
+    step(call("cancel", jobs=[2]))
+    step(call("dispatch", name=4, rate=rate, queue="other"))
+    step(call("sleep", seconds=900))
+    started = step(call("claim", token=2, queues=["default", "other"], limit=10))
+    assert started in ({(3, 1)}, {(4, 1)})
+
+
 def test_a_disagreement_is_found_and_shrunk(monkeypatch):
     monkeypatch.setattr(Model, "run_now", Model.cancel)
     specs = [{"name": 2, "priority": 1}, {"name": 3, "delay": 930, "group": "g"}]
