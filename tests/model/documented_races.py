@@ -41,6 +41,10 @@ class Way(Enum):
         "transactions.md#the-order-of-calls",
         "A run can end before a request to stop, or a mark, reaches its row.",
     )
+    SECOND_TRY = (
+        "concurrency.md#only-the-newest",
+        "After its commit a dispatch supersedes the older jobs that it finds then.",
+    )
     STAYS_LOCKED = (
         "concurrency.md#only-the-newest",
         "An older job that stays locked is not superseded.",
@@ -271,9 +275,18 @@ class Replay:
         answer = self.model.apply(call_)
         if answer[0] == "raises":
             return answer
+        superseding = {one["name"] for one in _specs(call_) if one.get("supersedes")}
         for name, outcome in [answer] if call_.verb == "dispatch" else answer:
             if outcome == "skipped" and self.happens(Way.UNCOUNTED):
                 self.model.jobs[name].suppressed -= 1
+            if (
+                outcome == "added"
+                and name in superseding
+                and self.happens(Way.SECOND_TRY)
+            ):
+                self.deferred += [
+                    (old, partial(_supersede, self.model.jobs[name])) for old in before
+                ]
         for name, old in before.items():
             job = self.model.jobs[name]
             is_marked = job.superseded_by not in (None, old.superseded_by)
@@ -282,7 +295,9 @@ class Replay:
                 if self.happens(Way.BOTH_SURVIVE if is_new else Way.STAYS_LOCKED):
                     self.model.jobs[name] = old
                 elif is_marked and self.is_late():
-                    self.deferred.append((name, partial(_supersede, job.superseded_by)))
+                    self.deferred.append(
+                        (name, partial(_supersede, self.model.jobs[job.superseded_by]))
+                    )
                     job.superseded_by = old.superseded_by
                     job.rerun, job.next_arg = old.rerun, old.next_arg
         return answer
@@ -352,14 +367,22 @@ _REFUSALS = {
 }
 
 
+def _specs(dispatch):
+    arguments = dispatch.arguments
+    stages = arguments.get("stages") or [arguments.get("specs", [arguments])]
+    return [spec for stage in stages for spec in stage]
+
+
 def _cancel(model, name):
     model.cancel([name])
 
 
 def _supersede(newer, model, name):
     job = model.jobs[name]
+    if job.concurrency_key != newer.concurrency_key:
+        return
     if job.status == "running":
-        job.superseded_by, job.rerun, job.next_arg = newer, False, None
+        job.superseded_by, job.rerun, job.next_arg = newer.name, False, None
     else:
         model.cancel([name])
 

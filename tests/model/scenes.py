@@ -16,6 +16,7 @@ def claim(token=9, **options):
 
 
 def settle(job, outcome="Succeeded", value=None):
+    value = job if outcome == "Succeeded" else value
     return call("settle", outcomes=[((job, 1), outcome, value)])
 
 
