@@ -141,6 +141,7 @@ class Replay:
         return list(self.model.jobs.values())
 
     def whole_call(self, call_, real):
+        """Make a connection's call, and then the writes that it has put off."""
         answer = yield from self.call(call_, real)
         if self.deferred:
             yield
@@ -171,6 +172,7 @@ class Replay:
         return False
 
     def call(self, call_, real):
+        """Make a call, which may be part of a transaction. `real`: the real queue's answer."""
         verb, arguments = call_
         if verb == "atomic":
             return (yield from self.atomic(real, **arguments))
@@ -221,6 +223,7 @@ class Replay:
         return answers
 
     def action(self, verb, real, jobs, may_skip=False, **arguments):
+        """Apply a queryset method. `may_skip`: the real answer doesn't show busy jobs."""
         done = {}
         busy = real.get("busy", ()) if isinstance(real, dict) else ()
         if may_skip and self.happens(Way.BUSY):
@@ -249,6 +252,7 @@ class Replay:
         return done
 
     def act(self, verb, jobs, arguments):
+        """Apply a queryset method to these jobs at one moment."""
         late = set()
         if verb == "cancel":
             running = {job.name for job in self.jobs if job.status == "running"}
@@ -262,6 +266,7 @@ class Replay:
         return answer
 
     def follows(self, followers, predecessors):
+        """Whether any of the `followers` follows one of the `predecessors`."""
         jobs = self.model.jobs
         named = {one for name in followers if name in jobs for one in jobs[name].after}
         return any(
@@ -275,32 +280,31 @@ class Replay:
         answer = self.model.apply(call_)
         if answer[0] == "raises":
             return answer
+        for old in before.values():
+            self.supersede_late_or_never(old)
         superseding = {one["name"] for one in _specs(call_) if one.get("supersedes")}
         for name, outcome in [answer] if call_.verb == "dispatch" else answer:
-            if outcome == "skipped" and self.happens(Way.UNCOUNTED):
-                self.model.jobs[name].suppressed -= 1
-            if (
-                outcome == "added"
-                and name in superseding
-                and self.happens(Way.SECOND_TRY)
-            ):
-                self.deferred += [
-                    (old, partial(_supersede, self.model.jobs[name])) for old in before
-                ]
-        for name, old in before.items():
             job = self.model.jobs[name]
-            is_marked = job.superseded_by not in (None, old.superseded_by)
-            if is_marked or (old.status, job.status) == ("pending", "cancelled"):
-                is_new = name not in self.old_jobs
-                if self.happens(Way.BOTH_SURVIVE if is_new else Way.STAYS_LOCKED):
-                    self.model.jobs[name] = old
-                elif is_marked and self.is_late():
-                    self.deferred.append(
-                        (name, partial(_supersede, self.model.jobs[job.superseded_by]))
-                    )
-                    job.superseded_by = old.superseded_by
-                    job.rerun, job.next_arg = old.rerun, old.next_arg
+            if outcome == "skipped" and self.happens(Way.UNCOUNTED):
+                job.suppressed -= 1
+            if name in superseding and self.happens(Way.SECOND_TRY):
+                self.deferred += [(old, partial(_supersede, job)) for old in before]
         return answer
+
+    def supersede_late_or_never(self, old):
+        """Undo or put off what a dispatch has done to the job, if it has superseded it."""
+        job = self.model.jobs[old.name]
+        is_marked = job.superseded_by not in (None, old.superseded_by)
+        if not is_marked and (old.status, job.status) != ("pending", "cancelled"):
+            return
+        is_new = job.name not in self.old_jobs
+        if self.happens(Way.BOTH_SURVIVE if is_new else Way.STAYS_LOCKED):
+            self.model.jobs[job.name] = old
+        elif is_marked and self.is_late():
+            newer = self.model.jobs[job.superseded_by]
+            self.deferred.append((job.name, partial(_supersede, newer)))
+            job.superseded_by = old.superseded_by
+            job.rerun, job.next_arg = old.rerun, old.next_arg
 
     def settle(self, real, outcomes):
         verdicts = []
@@ -324,6 +328,7 @@ class Replay:
         return runs | self.poll(rest)
 
     def poll(self, call_):
+        """Make a claim, from which locked jobs are hidden in a queue that it doesn't take."""
         unfinished = [job for job in self.jobs if job.status in UNFINISHED]
         locked = [
             (job, job.queue, job.expires_at)

@@ -1,4 +1,4 @@
-"""Scenes for pairs.py in which features meet. Jobs from 8 on are added by the two calls."""
+"""Scenes for pairs.py in which features meet. Jobs from 7 on are added by the two calls."""
 
 from itertools import combinations_with_replacement, product
 
@@ -227,13 +227,35 @@ def _batches():
             yield f"{state}-rerun-{name}", Scene(setup, batch(8, "aba", "rerun"), rival)
 
 
+def _transactions():
+    """Yield scenes whose first call is a transaction of several calls, or is rolled back."""
+    cancel, rerun = call("cancel", jobs=[1]), _duplicate(8, "rerun")
+    transactions = {
+        "cancel_rerun": atomic(cancel, rerun),
+        "rerun_cancel": atomic(rerun, cancel),
+        "cancel_release": atomic(cancel, call("force_release", jobs=[1])),
+        "cancel_retry": atomic(cancel, call("retry", jobs=[1])),
+        "supersede_rerun": atomic(_superseding(7), rerun),
+        "rollback": atomic(cancel, rerun, commit=False),
+    }
+    states = _states(dispatch(1, dedup={"id": "a"}, concurrency=[("k", 1)]))
+    rivals = {"pending": ["claim"], "running": ["success", "retry_later", "cancel"]}
+    for state, (kind, mine) in product(rivals, transactions.items()):
+        for name in rivals[state]:
+            scene = Scene(states[state], mine, RIVALS[state][name])
+            yield f"{state}-{kind}-{name}", scene
+    a, b = ({"dedup": {"id": one}} for one in "ab")
+    opposite = atomic(dispatch(10, **b), dispatch(11, **a))
+    yield "deadlock", Scene([], atomic(dispatch(8, **a), dispatch(9, **b)), opposite)
+
+
 def _scenes():
     families = [_dedup, _keys, _supersedes, _actions, _chains, _followers]
-    for family in [*families, _expiry, _limits, _batches]:
+    for family in [*families, _expiry, _limits, _batches, _transactions]:
         for name, scene in family():
             name = f"{family.__name__.strip('_')}-{name}"
             yield name, scene
-            if scene.first.verb not in WORKERS:
+            if scene.first.verb not in {*WORKERS, "atomic"}:
                 yield f"{name}-atomic", scene._replace(first=atomic(scene.first))
 
 
