@@ -81,11 +81,12 @@ class _RacingDriver(Driver):
 
 
 class Race:
-    """The runs of one scene. `ways`: the documented exceptions that they have needed."""
+    """The runs of one scene."""
 
     def __init__(self, actors, scene):
         self.actors, self.scene = actors, scene
-        self.ways, self._allowed = set(), []
+        # The endings that were found to be allowed.
+        self._allowed = []
         comparison = Comparison()
         comparison.driver = _RacingDriver()
         _set_up(comparison, scene.setup)
@@ -155,7 +156,6 @@ class Race:
                         f"The next claim starts {started}, in the model {its}."
                     )
             if not found:
-                self.ways |= ways
                 return None
             problems.append((found, sorted(way.name for way in ways)))
         nearest = min(problems, key=lambda problem: len(problem[0]))

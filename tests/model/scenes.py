@@ -263,6 +263,7 @@ SCENES = dict(_scenes())
 
 # Scenes in which the real queue once disagreed with the model.
 FOUND = {
+    "locked_expired_job_is_busy": SCENES["expiry-expired-replace-retry"],
     "wait_counts_no_unfinished_job": Scene(
         [dispatch(1), *run(1)], call("wait", jobs=[1]), call("retry", jobs=[1])
     ),

@@ -41,7 +41,7 @@ USUAL = [
     "chains-failed_without_id-retry-check",
     "chains-succeeded_without_id-retry-check",
     "chains-just_failed-retry-check",
-    "chains-running-follow-success",
+    "transactions-running-cancel_rerun-success",
 ]
 
 
