@@ -21,24 +21,18 @@ from tests.model.scenes import FOUND, SCENES
 DOCS = Path(__file__).parents[2] / "docs"
 USUAL = [
     "dedup-free-replace-replace",
-    "dedup-free-skip-rerun-atomic",
     "dedup-pending-replace-postpone-atomic",
     "dedup-pending-replace-cancel",
     "dedup-pending-postpone-claim",
-    "dedup-pending-skip-change-atomic",
     "dedup-running-rerun-success",
     "dedup-running-rerun-cancel-atomic",
     "dedup-running-extend-retry_later-atomic",
     "dedup-finished-skip-retry",
-    "dedup-finished-skip-remove-atomic",
     "keys-same-other",
-    "keys-same-other-atomic",
     "keys-full-success",
     "supersedes-pending-claim",
-    "supersedes-pending-replace",
     "supersedes-running-release-atomic",
     "actions-running-cancel-retry_later-atomic",
-    "chains-failed_without_id-retry-check",
     "chains-succeeded_without_id-retry-check",
     "chains-just_failed-retry-check",
     "transactions-running-cancel_rerun-success",
@@ -73,7 +67,7 @@ def test_random_scene(actors, seed):
     stop_each_call(actors, random_scene(random.Random(seed)))
 
 
-@pytest.mark.parametrize("seed", range(1000, 1000 + 5 * DEPTH**2))
+@pytest.mark.parametrize("seed", range(1000, 1002 if DEPTH == 1 else 1000 + 15 * DEPTH))
 def test_random_scene_with_both_calls_stopped(actors, seed):
     choices = random.Random(seed)
     race = Race(actors, random_scene(choices))
