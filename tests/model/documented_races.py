@@ -228,8 +228,7 @@ class Replay:
         busy = real.get("busy", ()) if isinstance(real, dict) else ()
         if may_skip and self.happens(Way.BUSY):
             return done
-        # remove() also lists the jobs that a follower needs.
-        if busy and (self.happens if verb == "remove" else self.explains)(Way.BUSY):
+        if busy and self.explains(Way.BUSY):
             done["busy"], jobs = set(busy), [one for one in jobs if one not in busy]
         parts = [jobs]
         if len(jobs) > 1 and self.happens(Way.BY_JOB):
