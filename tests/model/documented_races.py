@@ -201,16 +201,7 @@ class Replay:
             return DEADLOCK
         answers, real = [], real if isinstance(real, list) else [None] * len(calls)
         if not commit:
-            # Nobody else sees these calls, but each may see the other connection's.
-            for count in range(1, len(calls) + 1):
-                if answers and self.happens(Way.BETWEEN_CALLS):
-                    yield
-                shared = self.model, self.deferred
-                self.model, self.deferred = deepcopy(self.model), list(self.deferred)
-                *_, answer = _finish(self.atomic(real[:count], calls[:count]))
-                answers.append(answer)
-                self.model, self.deferred = shared
-            return answers
+            return (yield from self.rolled_back(self.atomic(real, calls)))
         for one, its_real in zip(calls, real, strict=True):
             if answers and self.happens(Way.BETWEEN_CALLS):
                 yield
@@ -221,6 +212,26 @@ class Replay:
             answers.append((yield from self.call(one, its_real)))
             model.in_transaction = was_in_transaction
         return answers
+
+    def rolled_back(self, steps):
+        """Make calls to a copy of the model, which follows the other connection's changes."""
+        shared = self.model, self.deferred
+        private = deepcopy(self.model), list(self.deferred)
+        while True:
+            self.model, self.deferred = private
+            try:
+                next(steps)
+            except StopIteration as end:
+                return end.value
+            finally:
+                self.model, self.deferred = shared
+            before, own_jobs = deepcopy(self.model.jobs), private[0].jobs
+            yield
+            for name in before.keys() - self.model.jobs.keys():
+                own_jobs.pop(name, None)
+            for job in self.jobs:
+                if job != before.get(job.name):
+                    own_jobs[job.name] = deepcopy(job)
 
     def action(self, verb, real, jobs, may_skip=False, **arguments):
         """Apply a queryset method. `may_skip`: the real answer doesn't show busy jobs."""
@@ -389,12 +400,3 @@ def _supersede(newer, model, name):
         job.superseded_by, job.rerun, job.next_arg = newer.name, False, None
     else:
         model.cancel([name])
-
-
-def _finish(steps):
-    """Run a call of Replay to its end without a pause, and return its answer."""
-    while True:
-        try:
-            next(steps)
-        except StopIteration as end:
-            return end.value
