@@ -68,23 +68,24 @@ _LITERALS = {
 _MAX_POLLS = 20
 
 
-@task(name="plain")
-def plain(arg):
-    pass
+def register_tasks():
+    """Register the model's tasks. Their short names would clash with those of other tests."""
 
+    @task(name="plain")
+    def plain(arg):
+        pass
 
-@task(name="fleeting", retention=0)
-def fleeting(arg):
-    pass
+    @task(name="fleeting", retention=0)
+    def fleeting(arg):
+        pass
 
-
-@task(
-    name="derived",
-    dedup=lambda arg: reference.DERIVED_ID.format(arg),
-    concurrency=reference.DERIVED_KEY.format("{arg}"),
-)
-def derived(arg):
-    pass
+    @task(
+        name="derived",
+        dedup=lambda arg: reference.DERIVED_ID.format(arg),
+        concurrency=reference.DERIVED_KEY.format("{arg}"),
+    )
+    def derived(arg):
+        pass
 
 
 class Id(int):
