@@ -190,9 +190,11 @@ def kind_of(sql):
 @contextmanager
 def broken_order():
     """Let a dispatch lock its owner through the dedup index, as it must not."""
+    one_pass = dispatch_module._pass_one
 
     def locking(rows, wanted, deadline, hidden):
-        return dispatch_module._pass_inside(rows, wanted, deadline, True)
+        with transaction.atomic():
+            return one_pass(rows, wanted, deadline, True)
 
-    with mock.patch.object(dispatch_module, "_pass_outside", locking):
+    with mock.patch.object(dispatch_module, "_pass_one", locking):
         yield

@@ -574,12 +574,15 @@ class Model:
             # Limited jobs and others are claimed separately, and may overtake each other.
             is_rival = len(chosen) == limit or job.limits
             is_other_kind = other.is_limited != job.is_limited
-            if (
-                limit > 1
-                and is_rival
-                and is_other_kind
-                and other.priority == job.priority
-            ):
+            # A claim starts with the kind that has waited longest, even if that job has no room.
+            has_older = any(
+                one.is_limited == other.is_limited and one.run_at < job.run_at
+                for one in self.jobs.values()
+                if one.status == "pending" and self._full_limits(one)
+                if (one.queue, one.priority) == (other.queue, other.priority)
+            )
+            may_overtake = is_other_kind and (limit > 1 or has_older)
+            if is_rival and may_overtake and other.priority == job.priority:
                 return True
         # It may wait its turn behind a job that has a smaller limit, or needs another process.
         jobs = sorted(self.jobs.values(), key=lambda one: one.claim_order)

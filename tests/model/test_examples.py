@@ -130,6 +130,16 @@ def test_queues_that_share_a_rate_have_no_order(step):
     assert started in ({(3, 1)}, {(4, 1)})
 
 
+def test_a_claim_starts_with_the_kind_of_job_that_has_waited_longest(step):
+    """Job 2 has no room, so the claim takes the next job with a rate, which overtakes job 3."""
+    for name in (1, 2):
+        step(call("dispatch", name=name, rate=[("r", 1, 930)]))
+    step(CLAIM)
+    step(call("dispatch", name=3))
+    step(call("dispatch", name=4, rate=[("s", 1, 930)]))
+    assert step(call("claim", token=2, queues=["default"])) == {(4, 1)}
+
+
 def test_a_disagreement_is_found_and_shrunk(monkeypatch):
     monkeypatch.setattr(Model, "run_now", Model.cancel)
     specs = [{"name": 2, "priority": 1}, {"name": 3, "delay": 930, "group": "g"}]
