@@ -4,7 +4,7 @@
     python3 -m tests --checks                         # also lint, types, package and browser
     python3 -m tests --db sqlite                      # less of it
     python3 -m tests --db mysql -- tests/database/test_claim.py -k order
-    python3 -m tests --matrix                         # every version, in 40 to 55 minutes
+    python3 -m tests --matrix                         # every version, in well over an hour
 
 Needs nothing but Python: makes its virtual environments under .venv/, starts private
 servers, and installs what is missing if it may. What follows `--` goes to pytest. Says at

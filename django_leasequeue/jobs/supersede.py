@@ -47,9 +47,10 @@ def supersede(rows: QuerySet[Any], wanted: list[PreparedJob], jobs: list[Any]) -
     # Only these: at REPEATABLE READ, InnoDB would keep the locks of the running ones too.
     for some in batches(pk for pk in older if older[pk] == Status.PENDING):
         left -= _supersede(rows, newest, some, [Status.PENDING])
-    find_more = partial(
-        db.retry_transient, rows.db, RERUN_FOR, _older_jobs, rows, newest
-    )
+
+    def find_more() -> dict[int, str]:
+        return db.retry_transient(rows.db, RERUN_FOR, _older_jobs, rows, newest)
+
     deferred.defer(rows, partial(_supersede_remaining, rows, newest), left, find_more)
 
 
