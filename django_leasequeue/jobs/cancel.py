@@ -18,14 +18,13 @@ from django_leasequeue.jobs.actions import RERUN_FOR, batches, in_batches
 from django_leasequeue.jobs.changes import (
     CANCEL_REQUESTED,
     CANCELLED,
+    NO_RERUN,
     cancelled,
     event_by_user,
 )
-from django_leasequeue.jobs.duplicates import NO_RERUN
+from django_leasequeue.jobs.dependencies import UNFINISHED
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.states import Status
-
-_UNFINISHED = [Status.PENDING, Status.RUNNING]
 
 
 class CancelResult(NamedTuple):
@@ -76,7 +75,7 @@ def _cancel(selection: Selection, rows: QuerySet[Any], ids: list[int]) -> Cancel
     keys = Counter(key for _, key, _ in found if key is not None)
     slots.freed_on_commit(rows, keys)
     others = dict(rows.filter(pk__in=set(ids) - done).values_list("pk", "status"))
-    ended = {pk for pk, status in others.items() if status not in _UNFINISHED}
+    ended = {pk for pk, status in others.items() if status not in UNFINISHED}
     running = {pk for pk, status in others.items() if status == Status.RUNNING}
     running -= selection.no_longer_selected(running)
     busy = others.keys() - running - ended
@@ -91,7 +90,7 @@ def _request(rows: QuerySet[Any], ids: set[int]) -> None:
 def _ask(rows: QuerySet[Any], ids: list[int]) -> None:
     # It waits for the lock: a job may be on its way back to pending, or from there into a
     # claim, and a read without a lock would miss it in between.
-    unfinished = Q(status__in=_UNFINISHED)
+    unfinished = Q(status__in=UNFINISHED)
     statuses = rows.values_list("pk", "status", "concurrency_key", NOW)
     keys: Counter[str] = Counter()
     with db.write_transaction(rows), db.bounded_transaction(rows.db, RERUN_FOR):

@@ -53,6 +53,8 @@ _UNKNOWN_TASK = "django_leasequeue.exceptions.UnknownTask"
 LONGEST_STEP = 255
 # The columns of a job that is not solo any more, since it has recorded something or starts anew.
 NOT_SOLO = {"recoveries": 0, "lost_alone": 0, "suspect": 0}
+# The columns that withdraw a request for another run.
+NO_RERUN = {"rerun": False, "next_args": None, "next_kwargs": None}
 Entry = dict[str, Any]
 logger = logging.getLogger("django_leasequeue.jobs")
 
@@ -337,9 +339,7 @@ def reset_columns() -> dict[str, Any]:
 def cancelled() -> dict[str, Any]:
     """Return the columns that end a job as cancelled."""
     return {
-        "next_args": None,
-        "next_kwargs": None,
-        "rerun": False,
+        **NO_RERUN,
         "blocked": unblocked(),
         "finished_at": db.DatabaseNow(),
         "status": Status.CANCELLED,

@@ -26,8 +26,6 @@ from django_leasequeue.tasks.job_spec import PreparedJob
 # Seconds for which a skipped dispatch tries to count itself on a locked row: many times what a
 # rival dispatch, a claim or a settle takes, and too short to slow a request down.
 COUNTING = 0.25
-# The columns that withdraw a request for another run.
-NO_RERUN = {"rerun": False, "next_args": None, "next_kwargs": None}
 # A job that was claimed longer than this before its expiry has started or is pending again by then:
 # workers give back within two seconds what they can't start.
 _CLAIMED_AHEAD = timedelta(seconds=10)
@@ -104,7 +102,7 @@ def action_for(wanted: PreparedJob, holder: Any) -> DuplicateAction:
         outcome = DispatchOutcome.RERUN
         columns["rerun"] = True
         if holder.superseded_by is not None:
-            columns["superseded_by"] = None  # this dispatch is the newer one
+            columns["superseded_by"] = None  # the rerun is newer than that job
         if asked.replace:
             columns |= {
                 "next_args": wanted.values["args"],

@@ -44,7 +44,7 @@ class Selection:
         `found`: a values_list() of some of the selected jobs that begins with the primary key.
         """
         if not self._is_fresh:
-            # InnoDB would then keep the locks of rows that don't match, such as running jobs.
+            # Filter first: at REPEATABLE READ, InnoDB keeps the lock of every row it reads.
             found = found.filter(pk__in=[row[0] for row in found])
         locked = db.lock_available(found)
         ids = {row[0] for row in locked}

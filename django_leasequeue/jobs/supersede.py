@@ -18,7 +18,7 @@ from django_leasequeue import clock, db
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import changes, deferred
 from django_leasequeue.jobs.actions import RERUN_FOR, ROWS, batches
-from django_leasequeue.jobs.duplicates import NO_RERUN
+from django_leasequeue.jobs.dependencies import UNFINISHED
 from django_leasequeue.states import BLOCKED_VALUES, Status
 from django_leasequeue.tasks.job_spec import PreparedJob
 
@@ -44,7 +44,7 @@ def supersede(rows: QuerySet[Any], wanted: list[PreparedJob], jobs: list[Any]) -
         return
     older = _older_jobs(rows, newest)
     left = set(older)
-    # Only these: at REPEATABLE READ, InnoDB would keep the locks of the running ones too.
+    # Lock only pending jobs: at REPEATABLE READ, InnoDB keeps the lock of every row it reads.
     for some in batches(pk for pk in older if older[pk] == Status.PENDING):
         left -= _supersede(rows, newest, some, [Status.PENDING])
 
@@ -72,14 +72,13 @@ def _older_jobs(rows: QuerySet[Any], newest: Newest) -> dict[int, str]:
 
 def _supersede_remaining(rows: QuerySet[Any], newest: Newest, ids: set[int]) -> None:
     """Supersede these jobs whether they are pending or running; poll briefly for locked ones."""
-    unfinished = [Status.PENDING, Status.RUNNING]
     deadline = clock.now() + MAX_LOCK_WAIT
     for some in batches(ids):
         while True:
             done = db.retry_transient(
-                rows.db, RERUN_FOR, _supersede, rows, newest, some, unfinished
+                rows.db, RERUN_FOR, _supersede, rows, newest, some, UNFINISHED
             )
-            left = db.with_ids(rows, set(some) - done, status__in=unfinished)
+            left = db.with_ids(rows, set(some) - done, status__in=UNFINISHED)
             some = list(left.values_list("pk", flat=True))
             if not some or clock.now() > deadline:
                 break
@@ -106,7 +105,7 @@ def _supersede(
                 newer = Greatest(
                     Coalesce("superseded_by", 0), by, output_field=BigIntegerField()
                 )
-                columns = {**NO_RERUN, "superseded_by": newer}
+                columns = {**changes.NO_RERUN, "superseded_by": newer}
             else:
                 event = changes.event_by_user(changes.SUPERSEDED, locked[0][-1], job=by)
                 columns = {**changes.cancelled(), **event}

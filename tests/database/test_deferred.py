@@ -124,6 +124,20 @@ def test_an_extended_window_counts_from_the_call(block, later, outcome):
             assert add.using(dedup="k").dispatch(1, 2).outcome == outcome
 
 
+@inside_or_not
+def test_a_retry_does_not_take_the_id_of_an_extended_window(block):
+    window = Dedup("k", ttl=60, extend=True)
+    former = add.using(dedup="k").dispatch(1, 2).job
+    former.cancel()
+    with moving_clock() as clock:
+        holder, _ = running(window)
+        with block():
+            clock.move(40)
+            add.using(dedup=window).dispatch(1, 2)
+            clock.move(50)
+            assert Job.objects.finished().retry().conflicts == {former.pk: holder.pk}
+
+
 @pytest.mark.parametrize("later", ["dispatch", "force_release", "change"])
 def test_a_job_that_is_pending_again_is_cancelled_before_a_later_call(later):
     job, run = running()
