@@ -37,10 +37,10 @@ def multiply(job, count, *, using):
         )
 
 
-def analyze(using):
+def analyze(using, model=Job):
     """Let the database count what it has, as its planner does from time to time."""
     connection = connections[using]
-    table = connection.ops.quote_name(Job._meta.db_table)
+    table = connection.ops.quote_name(model._meta.db_table)
     with connection.cursor() as cursor:
         of = "TABLE " if connection.vendor == "mysql" else ""
         cursor.execute(f"ANALYZE {of}{table}")

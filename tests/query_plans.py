@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from django.db import connections, transaction
 
-TABLE = "leasequeue_job"
+TABLE, DEPENDENCIES = "leasequeue_job", "leasequeue_dependency"
 # What the databases call the way by primary key.
 PRIMARY = "primary key"
 _SQLITE_STEP = re.compile(r"(SCAN|SEARCH) (\S+)(?: USING (?:COVERING )?(.*))?")
@@ -121,8 +121,8 @@ def _walk(node, statement, table=None):
     if "Index Name" in node and table == TABLE:
         name = node["Index Name"]
         statement.indexes.add(PRIMARY if name == f"{TABLE}_pkey" else name)
-    if kind.endswith("Scan") and table == TABLE:
-        statement.scans |= kind == "Seq Scan"
+    if kind.endswith("Scan") and table in (TABLE, DEPENDENCIES):
+        statement.scans |= kind == "Seq Scan" and table == TABLE
         if "Index Name" in node or kind == "Seq Scan":
             rows = sum(
                 node.get(name, 0)

@@ -6,7 +6,7 @@ from typing import Any
 from django.contrib import admin
 from django.contrib.admin.views.main import ChangeList
 from django.core.paginator import Paginator
-from django.db.models import Exists, OuterRef, Q, QuerySet
+from django.db.models import Q, QuerySet
 from django.http import HttpRequest
 from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
@@ -233,8 +233,9 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
         match = request.resolver_match
         if match is None or match.url_name != "leasequeue_job_change":
             return rows
-        followed = dependencies.table(rows).filter(predecessor_id=OuterRef("pk"))
-        linked = Q(dependencies.is_follower(rows)) | Q(Exists(followed))
+        linked = Q(dependencies.is_follower(rows)) | Q(
+            dependencies.is_predecessor(rows)
+        )
         return rows.annotate(has_dependencies=linked)
 
     def get_object(

@@ -9,6 +9,7 @@ from django_leasequeue.db.bounded_reads import (
     earliest_times,
     finished_kinds,
     first_keys,
+    first_match,
     indexes_only,
     key_ranges,
 )

@@ -11,7 +11,7 @@ from datetime import datetime
 from typing import Any
 
 from django.db import connections, transaction
-from django.db.models import Expression, QuerySet
+from django.db.models import Expression, OuterRef, QuerySet, Subquery
 
 from django_leasequeue.db.timestamps import read_time, stored_time
 from django_leasequeue.states import Status
@@ -69,6 +69,23 @@ def earliest_times(
         None if value is None else read_time(value, connections[rows.db])
         for _, value in sorted(found.items())
     ]
+
+
+def first_match(rows: QuerySet[Any], outer: str, *order: str) -> Subquery:
+    """Return a subquery for the key of the first row that matches the outer query's column `outer`.
+
+    `order`: the columns of an index, as for order_by(). The first one is compared with `outer`.
+
+    A planner doesn't know the outer value. If the column has few distinct values, it expects a
+    match within a few rows and scans the table, once for each outer row. Asking for the order of
+    the index makes every other plan cost a sort.
+    """
+    column, value = order[0].removeprefix("-"), OuterRef(outer)
+    # PostgreSQL and SQLite drop a column that is compared with "=" from the order. MySQL and
+    # MariaDB don't, and would plan a range again for each outer row.
+    lookups = ["exact"] if connections[rows.db].vendor == "mysql" else ["gte", "lte"]
+    matches = rows.filter(**{f"{column}__{lookup}": value for lookup in lookups})
+    return Subquery(matches.order_by(*order).values("pk")[:1])
 
 
 def _read_ranges(

@@ -159,10 +159,14 @@ def without_dependencies(rows: QuerySet[Any]) -> QuerySet[Any]:
         ("leasequeue_followed_job", "predecessor_id", "id"),
         ("leasequeue_followed_group", group, group),
     ):
-        hint = f"FORCE INDEX ({index})" if connection.vendor == "mysql" else ""
+        column, value = f"d.{theirs}", f"leasequeue_job.{own}"
+        if connection.vendor == "mysql":
+            match = f"FORCE INDEX ({index}) WHERE {column} = {value}"
+        else:  # see first_match() for why not "="
+            match = f"WHERE {column} BETWEEN {value} AND {value} ORDER BY {column}"
         parts.append(
-            f"(leasequeue_job.{own} IS NULL OR (SELECT 1 FROM leasequeue_dependency d {hint} "
-            f"WHERE d.{theirs} = leasequeue_job.{own} LIMIT 1) IS NULL)"
+            f"({value} IS NULL OR "
+            f"(SELECT 1 FROM leasequeue_dependency d {match} LIMIT 1) IS NULL)"
         )
     return rows.filter(RawSQL(" AND ".join(parts), [], BooleanField()))
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from functools import cache
 from typing import Any
 
-from django.db.models import Max, OuterRef, Q, QuerySet, Subquery
+from django.db.models import Max, Q, QuerySet
 from django.db.models.lookups import IsNull
 
 from django_leasequeue import db
@@ -158,8 +158,12 @@ def _store_waits(rows: QuerySet[Any], ids: set[int]) -> None:
 
 def is_follower(rows: QuerySet[Any]) -> IsNull:
     """Return the expression for whether a job was dispatched with `after`."""
-    own = table(rows).filter(job_id=OuterRef("pk"))
-    return IsNull(Subquery(own.values("pk")[:1]), False)
+    return IsNull(db.first_match(table(rows), "pk", "job_id", "id"), False)
+
+
+def is_predecessor(rows: QuerySet[Any]) -> IsNull:
+    """Return the expression for whether another job's `after` named a job."""
+    return IsNull(db.first_match(table(rows), "pk", "predecessor_id", "job_id"), False)
 
 
 def wait_again(rows: QuerySet[Any], followers: set[int]) -> None:
@@ -175,10 +179,10 @@ def wait_again(rows: QuerySet[Any], followers: set[int]) -> None:
 def is_needed(rows: QuerySet[Any]) -> Q:
     """Return the condition that a job has a follower which has not ended."""
     unfinished = db.without_index(Q(job__status__in=UNFINISHED), using=rows.db)
-    live = table(rows).filter(unfinished).values("pk")
+    live = table(rows).filter(unfinished)
     # Not EXISTS, for which a planner may read all dependencies.
-    by_id = Subquery(live.filter(predecessor_id=OuterRef("pk"))[:1])
-    by_group = Subquery(live.filter(group=OuterRef("group"))[:1])
+    by_id = db.first_match(live, "pk", "predecessor_id", "job_id")
+    by_group = db.first_match(live, "group", "group", "job_id")
     return Q(IsNull(by_id, False)) | Q(IsNull(by_group, False))
 
 

@@ -16,13 +16,13 @@ from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import Dedup
 from django_leasequeue.jobs import dependencies, remove, wait, why
 from django_leasequeue.jobs.groups import GroupState
-from django_leasequeue.models import Job, Queue, Slots, Worker
+from django_leasequeue.models import Dependency, Job, Queue, Slots, Worker
 from django_leasequeue.monitoring import current, figures, overview, stuck
 from django_leasequeue.outcomes import Failed, Succeeded
 from tests.factories import JobFactory, make_worker
 from tests.job_rows import claim
 from tests.many_jobs import analyze, multiply
-from tests.query_plans import PRIMARY, TABLE, watched
+from tests.query_plans import DEPENDENCIES, PRIMARY, TABLE, watched
 from tests.scratch_database import scratch_database
 from tests.tasks import add
 
@@ -72,8 +72,17 @@ def backlog(request, django_db_setup, django_db_blocker):
         for traits in [{"blocked": 5}, {"blocked": 4, "succeeded": True}]:
             multiply(JobFactory(using=alias, **rated, **traits), 1000, using=alias)
         Slots.objects.using(alias).create(key="full", used_at=db.DatabaseNow())
+        # Few distinct values in each indexed column, as after a few wide workflows. A planner
+        # then expects a match within a few rows, and would rather scan than use an index.
+        ended = list(Job.objects.using(alias).filter(status="succeeded")[:6])
+        for before, after in zip(ended[:3], ended[3:], strict=True):
+            for target in [{"predecessor": before}, {"group": f"wide-{after.pk}"}]:
+                Dependency.objects.using(alias).bulk_create(
+                    Dependency(job=after, **target) for _ in range(400)
+                )
         if request.param:
             analyze(alias)
+            analyze(alias, Dependency)
         yield
 
 
@@ -545,6 +554,17 @@ def test_followers():
     late = JobFactory(using="other", group="a", succeeded=True)
     with watched("other") as seen, db.write_transaction(jobs):
         assert dependencies.before_removal(jobs, [late.pk]) == set()
+    assert_cheap(seen)
+
+
+@pytest.mark.parametrize("action", ["retry", "remove"])
+def test_job_without_dependencies(action):
+    """Finding that a job has no predecessor or follower doesn't read those of other jobs."""
+    job = JobFactory(using="other", failed=True, group="b")
+    with watched("other") as seen:
+        getattr(Job.objects.using("other").filter(pk=job.pk), action)()
+    assert not Job.objects.using("other").filter(pk=job.pk, status="failed").exists()
+    assert any(DEPENDENCIES in statement.sql for statement in seen)
     assert_cheap(seen)
 
 
