@@ -98,8 +98,11 @@ SELECT NULL,
 """
 LANES = _LANES.format(queues=_ALL_QUEUES) + _LIMITS
 LANES_OF_QUEUES = _LANES.format(queues=_SOME_QUEUES) + _LIMITS
+# Materialized, since 'now' moves on between the rows that a statement returns, and the half that
+# is read later would seem to have waited longer.
 ALL_LANES, ALL_LANES_OF_QUEUES = (
-    f"SELECT a.*, 0 FROM ({sql}) a UNION ALL SELECT b.*, 1 FROM ({_of_limited(sql)}) b"
+    f"WITH found AS MATERIALIZED (SELECT a.*, 0 FROM ({sql}) a "
+    f"UNION ALL SELECT b.*, 1 FROM ({_of_limited(sql)}) b) SELECT * FROM found"
     for sql in (_LANES.format(queues=_ALL_QUEUES), _LANES.format(queues=_SOME_QUEUES))
 )
 

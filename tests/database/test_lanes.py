@@ -1,13 +1,16 @@
 """The lanes: the same that a plain look at every pending job finds."""
 
 import random
+import time
 
 import pytest
+from django.db import connection
 from django.db.models import ExpressionWrapper, Min
 
 from django_leasequeue import db
 from django_leasequeue.fields import UTCDateTimeField
 from django_leasequeue.models import Job
+from django_leasequeue.states import LIMITED
 from tests.factories import JobFactory
 
 QUEUES = [
@@ -141,3 +144,20 @@ def test_lanes_and_their_heads(seed):
         assert (due_in <= 0) == (expected[key] <= 0)
         # Some time passes between the two looks, much less than lies between two heads.
         assert abs(due_in - expected[key]) < 50
+
+
+@pytest.mark.parametrize("queues", [None, ["default"]])
+def test_all_lanes_are_measured_from_one_instant(queues):
+    """Otherwise a lane that is fetched later seems to have waited longer, and goes first."""
+    run_at = db.database_now("default")
+    JobFactory(run_at=run_at)
+    JobFactory(run_at=run_at, blocked=LIMITED, limits=[{"key": "k", "limit": 1}])
+
+    def fetch_late(execute, *arguments):
+        result = execute(*arguments)
+        time.sleep(0.005)  # SQLite's clock counts milliseconds
+        return result
+
+    with connection.execute_wrapper(fetch_late):
+        one, other = lanes(queues)
+    assert one.due_in == other.due_in
