@@ -310,6 +310,8 @@ class Session:
             words += ["coverage", "run", "-m"]
         cache = suite_runs.RESULTS / f"cache-{name.replace(' ', '-')}"
         words += ["pytest", "-o", f"cache_dir={cache}", "--durations=20"]
+        if not (self.options.matrix or self.options.chosen):
+            words += ["-m", "not slow"]
         words += [*self.options.pytest, *tests]
         return suite_runs.Run(name, words, variables)
 

@@ -1,7 +1,8 @@
 """Say which tests `python3 -m tests` runs on which Python, Django and database.
 
 The usual run has one Python, every test on SQLite, and on each server what a server can
-change: statements, locks, races, lost connections. `--matrix` has all that is supported.
+change: statements, locks, races, lost connections. It leaves out the tests marked `slow`, so that
+CI ends within 15 minutes. `--matrix` has them, and all versions that are supported.
 """
 
 from example_project import bootstrap
@@ -9,10 +10,10 @@ from tests.server_programs import kind_of
 
 # Python series and the newest Django that is tested with it.
 PAIRS = {"3.11": "5.2", "3.12": "6.0", "3.13": "6.1", "3.14": "6.1"}
-# Databases by the names of server_programs. CI adds MariaDB 10.11, since its locks differ: from
-# 11.6 on an UPDATE waits for rows that it only looks at.
+# Databases by the names of server_programs.
 DATABASES = ["sqlite", "postgres", "mysql", "mariadb-11.8"]
-# Those of the whole matrix: of each kind the newest, then an older one.
+# Those of the whole matrix: of each kind the newest, then an older one. The locks of
+# MariaDB 10.11 differ: from 11.6 on an UPDATE waits for rows that it only looks at.
 NEWEST_SERVERS = ["postgres-18", "mysql-9", "mariadb-11.8"]
 OLDER_SERVERS = ["postgres-15", "mysql-8.4", "mariadb-10.11"]
 
@@ -27,15 +28,10 @@ RACES, KILLS = "tests/concurrency", "tests/crash"
 # Races between whole workers. Their statements are raced by the others, so that one server
 # and SQLite are enough for these.
 RACES_OF_WORKERS = _files("concurrency", "queues", "idle", "workers")
-# What workers do when the server is restarted, cut off, full, read-only or behind a pooler.
-LOST_SERVERS = _files(
-    "crash",
-    "connection_lost",
-    "half_open",
-    "max_connections",
-    "pooler",
-    "read_only",
-)
+# What workers do when the server is cut off or behind a pooler.
+LOST_SERVERS = _files("crash", "connection_lost", "half_open", "pooler")
+# And when it is full or read-only. These start a server of their own, which takes MySQL long.
+DAMAGED_SERVERS = _files("crash", "max_connections", "read_only")
 # Half of the tests that stop and kill, so that both halves end at about one time.
 STOPS = _files(
     "crash",
@@ -196,14 +192,14 @@ PARTS = [
     "kills",
     "stops",
     "others",
-    "commands",
-    "browser",
     "statements",
-    "projects",
     "races",
+    "commands",
+    "admin",
+    "browser",
+    "projects",
     "units",
     "model",
-    "admin",
     "chosen",
 ]
 # For every run. Python's bytecode is kept even where the environment forbids it: the tests
@@ -239,13 +235,13 @@ def usual(database, *, is_matrix=False):
             "projects": PROJECTS,
             "units": _without(["tests/unit"], *PROJECTS),
         }
-    races = _without([RACES], *RACES_OF_WORKERS)
+    races = [RACES]
+    if kind_of(database) != "postgres":
+        races = _without(races, *RACES_OF_WORKERS)
     if database != "mariadb-11.8" and not is_matrix:
         races = _without(races, *STORMS)
     if database == "mariadb-10.11":
         return {"races": races}
-    if kind_of(database) == "postgres":
-        races = [RACES]
     parts = {"races": races, "statements": [*STATEMENTS, *PER_DATABASE]}
     if kind_of(database) == "postgres":
         parts["statements"] += ON_POSTGRES
@@ -256,7 +252,9 @@ def usual(database, *, is_matrix=False):
     if kind_of(database) == "mysql" and not is_matrix:
         parts["statements"] = ON_MYSQL
     if kind_of(database) != "mariadb":
-        parts["kills"] = LOST_SERVERS
+        parts["kills"] = [*LOST_SERVERS]
+        if kind_of(database) == "postgres" or is_matrix:
+            parts["kills"] += DAMAGED_SERVERS
     return parts
 
 

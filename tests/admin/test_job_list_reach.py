@@ -309,6 +309,7 @@ QUERIES = [
 
 
 @pytest.mark.django_db(transaction=True)
+@pytest.mark.slow
 def test_172_no_list_looks_at_the_whole_table(admin_client, monkeypatch):
     """With bounds of a hundred: as many statements of 5,000 jobs as of ten, each bounded."""
     for (module, name), few in FEW.items():

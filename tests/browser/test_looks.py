@@ -2,6 +2,8 @@
 
 import re
 
+import pytest
+
 from tests.browser import shop
 from tests.browser.chrome import PHONE
 from tests.browser.pages import linked
@@ -22,6 +24,7 @@ return found;
 """
 
 
+@pytest.mark.slow
 def test_no_page_is_wider_than_a_phone(visitor, admin_client):
     """Tables and long lines scroll in their own boxes."""
     shop.fill()

@@ -82,6 +82,7 @@ def test_two_processes_of_four_threads_run_400_jobs_once_each(worker_process, tm
     assert sum(held.values()) <= 8
 
 
+@pytest.mark.slow
 def test_001_eight_processes_run_thousands_of_jobs_once_each(worker_process, tmp_path):
     """At the gate, at one instant, every process holds jobs."""
     if not connection.features.has_select_for_update:

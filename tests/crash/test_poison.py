@@ -52,6 +52,7 @@ def test_062_only_the_job_that_kills_its_process_fails(worker, announcement):
     assert process.wait() == 0
 
 
+@pytest.mark.slow
 def test_062_hundreds_that_were_claimed_ahead_of_it_never_notice(
     worker_process, announcement
 ):

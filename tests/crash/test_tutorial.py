@@ -175,6 +175,7 @@ def reader(tmp_path):
         process.wait()
 
 
+@pytest.mark.slow
 def test_the_tutorial(reader):
     reader.follow()
     reader.press_ctrl_c("runjobs")

@@ -9,6 +9,7 @@ import os
 
 import hypothesis
 import pytest
+from django.conf import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
     RuleBasedStateMachine,
@@ -21,7 +22,8 @@ from tests.model.comparison import Comparison
 from tests.model.random_calls import FEATURES, RandomCalls
 from tests.model.shrinking import shrink
 
-FIRST, LAST = map(int, os.environ.get("LEASEQUEUE_TEST_SEEDS", "1-20").split("-"))
+USUAL_SEEDS = "1-10" if settings.DATABASE == "sqlite" else "11-20"
+FIRST, LAST = map(int, os.environ.get("LEASEQUEUE_TEST_SEEDS", USUAL_SEEDS).split("-"))
 SETTINGS = hypothesis.settings(
     # The empty example, and one more. Further ones would mostly be mutations of that one, which
     # repeat its calls and find less than a new seed does.

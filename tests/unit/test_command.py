@@ -94,6 +94,18 @@ def test_the_browser_and_the_projects_come_with_the_checks(flag):
     assert not slow & set(planned())
 
 
+@pytest.mark.parametrize(
+    ("words", "skips_slow"),
+    [(["--checks"], True), (["--matrix"], False), (["--", "tests/unit"], False)],
+)
+def test_slow_tests_run_in_the_matrix_and_when_chosen(words, skips_slow):
+    session = Session(parse(words))
+    session.program_of = {"3.13": "new"}
+    session.plan({})
+    runs = [run for run in session.runs if run.is_pytest]
+    assert {"not slow" in run.command for run in runs} == {skips_slow}
+
+
 def test_chosen_tests_run_alone():
     path = "tests/unit/test_command.py"
     names = planned("--db", "mysql-8.4", "--", path, "-x")
