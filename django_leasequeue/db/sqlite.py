@@ -98,11 +98,11 @@ SELECT NULL,
 """
 LANES = _LANES.format(queues=_ALL_QUEUES) + _LIMITS
 LANES_OF_QUEUES = _LANES.format(queues=_SOME_QUEUES) + _LIMITS
-# Materialized, since 'now' moves on between the rows that a statement returns, and the half that
-# is read later would seem to have waited longer.
+# SQLite evaluates 'now' again between the rows that it returns, so lanes that are fetched later
+# would seem older. Sorting computes all rows first. Before 3.39, MATERIALIZED doesn't.
 ALL_LANES, ALL_LANES_OF_QUEUES = (
-    f"WITH found AS MATERIALIZED (SELECT a.*, 0 FROM ({sql}) a "
-    f"UNION ALL SELECT b.*, 1 FROM ({_of_limited(sql)}) b) SELECT * FROM found"
+    f"SELECT * FROM (SELECT a.*, 0 FROM ({sql}) a "
+    f"UNION ALL SELECT b.*, 1 FROM ({_of_limited(sql)}) b) ORDER BY 3"
     for sql in (_LANES.format(queues=_ALL_QUEUES), _LANES.format(queues=_SOME_QUEUES))
 )
 
