@@ -111,14 +111,14 @@ def test_a_retry_after_a_superseding_dispatch_stays_pending(block):
 
 @inside_or_not
 @pytest.mark.parametrize(
-    ("later", "outcome"), [(50, "skipped"), (70, "added")], ids=["within", "after"]
+    ("later", "outcome"), [(500, "skipped"), (700, "added")], ids=["within", "after"]
 )
 def test_an_extended_window_counts_from_the_call(block, later, outcome):
-    window = Dedup("k", ttl=60, extend=True)
+    window = Dedup("k", ttl=600, extend=True)
     with moving_clock() as clock:
         running(window)
         with block():
-            clock.move(40)
+            clock.move(400)
             assert add.using(dedup=window).dispatch(1, 2).outcome == "extended"
             clock.move(later)
             assert add.using(dedup="k").dispatch(1, 2).outcome == outcome
@@ -126,15 +126,15 @@ def test_an_extended_window_counts_from_the_call(block, later, outcome):
 
 @inside_or_not
 def test_a_retry_does_not_take_the_id_of_an_extended_window(block):
-    window = Dedup("k", ttl=60, extend=True)
+    window = Dedup("k", ttl=600, extend=True)
     former = add.using(dedup="k").dispatch(1, 2).job
     former.cancel()
     with moving_clock() as clock:
         holder, _ = running(window)
         with block():
-            clock.move(40)
+            clock.move(400)
             add.using(dedup=window).dispatch(1, 2)
-            clock.move(50)
+            clock.move(500)
             assert Job.objects.finished().retry().conflicts == {former.pk: holder.pk}
 
 
