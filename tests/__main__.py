@@ -69,6 +69,11 @@ class Session:
         """The Python of the newest virtual environment."""
         return self.program_of[max(self.program_of, key=numbers)]
 
+    @property
+    def skips_slow(self):
+        """Whether the tests marked `slow` are left out."""
+        return not (self.options.matrix or self.options.chosen)
+
     def main(self):
         """Do it all; return the exit code."""
         started = time.monotonic()
@@ -247,6 +252,8 @@ class Session:
         def add(part, run, can_wait=False):
             planned.append((can_wait, matrix.PARTS.index(part), run))
 
+        if self.skips_slow:
+            self.left_out.append("tests marked slow: run with --matrix")
         for series in self.program_of:
             is_newest = series == newest
             for database in self.options.db:
@@ -310,7 +317,7 @@ class Session:
             words += ["coverage", "run", "-m"]
         cache = suite_runs.RESULTS / f"cache-{name.replace(' ', '-')}"
         words += ["pytest", "-o", f"cache_dir={cache}", "--durations=20"]
-        if not (self.options.matrix or self.options.chosen):
+        if self.skips_slow:
             words += ["-m", "not slow"]
         words += [*self.options.pytest, *tests]
         return suite_runs.Run(name, words, variables)

@@ -30,7 +30,8 @@ RACES, KILLS = "tests/concurrency", "tests/crash"
 RACES_OF_WORKERS = _files("concurrency", "queues", "idle", "workers")
 # What workers do when the server is cut off or behind a pooler.
 LOST_SERVERS = _files("crash", "connection_lost", "half_open", "pooler")
-# And when it is full or read-only. These start a server of their own, which takes MySQL long.
+# What workers do when the server is full or read-only. These start their own server, which is
+# slow on MySQL.
 DAMAGED_SERVERS = _files("crash", "max_connections", "read_only")
 # Half of the tests that stop and kill, so that both halves end at about one time.
 STOPS = _files(

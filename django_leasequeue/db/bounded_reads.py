@@ -72,13 +72,13 @@ def earliest_times(
 
 
 def first_match(rows: QuerySet[Any], outer: str, *order: str) -> Subquery:
-    """Return a subquery for the key of the first row that matches the outer query's column `outer`.
+    """Return a subquery for the primary key of the first row that matches the outer column `outer`.
 
     `order`: the columns of an index, as for order_by(). The first one is compared with `outer`.
 
     A planner doesn't know the outer value. If the column has few distinct values, it expects a
-    match within a few rows and scans the table, once for each outer row. Asking for the order of
-    the index makes every other plan cost a sort.
+    match within a few rows and scans the table, once for each outer row. Ordering by the index's
+    columns makes any other plan require a sort.
     """
     column, value = order[0].removeprefix("-"), OuterRef(outer)
     # PostgreSQL and SQLite drop a column that is compared with "=" from the order. MySQL and

@@ -162,7 +162,8 @@ def without_dependencies(rows: QuerySet[Any]) -> QuerySet[Any]:
         column, value = f"d.{theirs}", f"leasequeue_job.{own}"
         if connection.vendor == "mysql":
             match = f"FORCE INDEX ({index}) WHERE {column} = {value}"
-        else:  # see first_match() for why not "="
+        else:
+            # Use a range instead of "=". See first_match().
             match = f"WHERE {column} BETWEEN {value} AND {value} ORDER BY {column}"
         parts.append(
             f"({value} IS NULL OR "

@@ -104,6 +104,7 @@ def test_slow_tests_run_in_the_matrix_and_when_chosen(words, skips_slow):
     session.plan({})
     runs = [run for run in session.runs if run.is_pytest]
     assert {"not slow" in run.command for run in runs} == {skips_slow}
+    assert any("slow" in sentence for sentence in session.left_out) == skips_slow
 
 
 def test_chosen_tests_run_alone():
