@@ -145,8 +145,6 @@ ON_MYSQL = _files(
     "schedule_plans",
     "settle",
 )
-# Races at random, which take long. The other races try the same interleavings by handshakes.
-STORMS = _files("concurrency", "dedup_rollbacks", "dedup_storm")
 # Tests of processes, signals and options, whose statements other tests send to every server.
 # The whole matrix has them on SQLite and PostgreSQL.
 ABOUT_PROCESSES = [
@@ -239,8 +237,6 @@ def usual(database, *, is_matrix=False):
     races = [RACES]
     if kind_of(database) != "postgres":
         races = _without(races, *RACES_OF_WORKERS)
-    if database != "mariadb-11.8" and not is_matrix:
-        races = _without(races, *STORMS)
     if database == "mariadb-10.11":
         return {"races": races}
     parts = {"races": races, "statements": [*STATEMENTS, *PER_DATABASE]}

@@ -44,6 +44,7 @@ def test_no_page_is_wider_than_a_phone(visitor, admin_client):
         assert not beyond, path
 
 
+@pytest.mark.slow
 def test_what_has_a_colour_of_ours_can_be_read(visitor, admin_client):
     """WCAG 2.1, level AA: a contrast of 4.5 for text of this size, in light and in dark."""
     shop.fill()

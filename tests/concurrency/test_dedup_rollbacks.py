@@ -25,6 +25,7 @@ class ChangedMind(Exception):
     pass
 
 
+@pytest.mark.slow
 def test_one_job_an_id_whichever_caller_rolls_back():
     """Each id is wanted by several; a third of the transactions come to nothing."""
 

@@ -49,6 +49,7 @@ def in_a_batch(key, number):
 
 
 @pytest.mark.parametrize("dispatch", [alone, inside, replacing, in_a_batch])
+@pytest.mark.slow
 def test_storm(dispatch):
     """No error, one run for each job, and at no instant two unfinished jobs of one id.
 

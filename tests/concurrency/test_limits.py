@@ -243,6 +243,7 @@ def test_batches_that_supersede_one_another_do_not_deadlock():
     assert sorted(waiting) == [f"doc:{number}" for number in range(6)]
 
 
+@pytest.mark.slow
 def test_workers_and_lost_leases_at_random():
     """Threads that claim, settle, retry, snooze, give back and lose; one that watches."""
     limits = {"a": 1, "b": 2, "c": 3}

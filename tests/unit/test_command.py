@@ -45,7 +45,7 @@ def test_every_file_is_run_once():
 
 
 def test_what_mysql_leaves_out_runs_on_mariadb():
-    wanted = {*matrix.STATEMENTS, *matrix.PER_DATABASE, *matrix.STORMS}
+    wanted = {*matrix.STATEMENTS, *matrix.PER_DATABASE}
     assert wanted <= set(run_by(matrix.usual("mariadb-11.8")))
 
 
@@ -54,7 +54,7 @@ def test_races_meet_every_database(database):
     races = {file for file in FILES if file.startswith(matrix.RACES)}
     races -= {*matrix.RACES_OF_WORKERS}
     assert races <= set(run_by(matrix.usual(database, is_matrix=True)))
-    assert races - {*matrix.STORMS} <= set(run_by(matrix.usual(database)))
+    assert races <= set(run_by(matrix.usual(database)))
 
 
 @pytest.mark.parametrize("database", WHOLE)
