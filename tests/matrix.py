@@ -32,7 +32,7 @@ RACES_OF_WORKERS = _files("concurrency", "queues", "idle", "workers")
 LOST_SERVERS = _files("crash", "connection_lost", "half_open", "pooler")
 # What workers do when the server is full or read-only. These start their own server, which is
 # slow on MySQL.
-DAMAGED_SERVERS = _files("crash", "max_connections", "read_only")
+FULL_OR_READ_ONLY_SERVERS = _files("crash", "max_connections", "read_only")
 # Half of the tests that stop and kill, so that both halves end at about one time.
 STOPS = _files(
     "crash",
@@ -251,7 +251,7 @@ def usual(database, *, is_matrix=False):
     if kind_of(database) != "mariadb":
         parts["kills"] = [*LOST_SERVERS]
         if kind_of(database) == "postgres" or is_matrix:
-            parts["kills"] += DAMAGED_SERVERS
+            parts["kills"] += FULL_OR_READ_ONLY_SERVERS
     return parts
 
 

@@ -76,13 +76,13 @@ def first_match(rows: QuerySet[Any], outer: str, *order: str) -> Subquery:
 
     `order`: the columns of an index, as for order_by(). The first one is compared with `outer`.
 
-    A planner doesn't know the outer value. If the column has few distinct values, it expects a
-    match within a few rows and scans the table, once for each outer row. Ordering by the index's
-    columns makes any other plan require a sort.
+    The planner doesn't know the outer value. For a column with few distinct values, the planner
+    expects a match within a few rows and scans the table, once for each outer row. Ordering by the
+    index's columns makes any other plan require a sort.
     """
     column, value = order[0].removeprefix("-"), OuterRef(outer)
-    # PostgreSQL and SQLite drop a column that is compared with "=" from the order. MySQL and
-    # MariaDB don't, and would plan a range again for each outer row.
+    # Use a range, since PostgreSQL and SQLite ignore the ordering by a column that is compared
+    # with "=". MySQL and MariaDB would plan the range again for each outer row.
     lookups = ["exact"] if connections[rows.db].vendor == "mysql" else ["gte", "lte"]
     matches = rows.filter(**{f"{column}__{lookup}": value for lookup in lookups})
     return Subquery(matches.order_by(*order).values("pk")[:1])

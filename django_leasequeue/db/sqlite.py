@@ -99,7 +99,8 @@ SELECT NULL,
 LANES = _LANES.format(queues=_ALL_QUEUES) + _LIMITS
 LANES_OF_QUEUES = _LANES.format(queues=_SOME_QUEUES) + _LIMITS
 # SQLite evaluates 'now' again between the rows that it returns, so lanes that are fetched later
-# would seem older. Sorting computes all rows first. Before 3.39, MATERIALIZED doesn't.
+# would seem older. ORDER BY makes SQLite compute all rows first, which a MATERIALIZED CTE only
+# does from version 3.39 on.
 ALL_LANES, ALL_LANES_OF_QUEUES = (
     f"SELECT * FROM (SELECT a.*, 0 FROM ({sql}) a "
     f"UNION ALL SELECT b.*, 1 FROM ({_of_limited(sql)}) b) ORDER BY 3"

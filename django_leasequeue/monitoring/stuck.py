@@ -165,15 +165,15 @@ def _awaiting_jobs(rows: QuerySet[Any], ids: set[int], cutoff: datetime) -> set[
     was_open = Q(predecessor__status__in=UNFINISHED) | Q(
         predecessor__finished_at__gt=cutoff
     )
-    open_rows = table.filter(db.without_index(was_open, using=rows.db))
+    open_dependencies = table.filter(db.without_index(was_open, using=rows.db))
     # From the newest on, since these mostly end last.
-    newest_open = db.first_match(open_rows, "pk", "-job_id", "-id")
+    newest_open = db.first_match(open_dependencies, "pk", "-job_id", "-id")
     pairs = db.with_ids(rows, ids).values_list("pk", newest_open)
     held = {pk for pk, dependency in pairs if dependency is not None}
 
     was_open = Q(status__in=UNFINISHED) | Q(finished_at__gt=cutoff)
-    open_rows = rows.filter(db.without_index(was_open, using=rows.db))
-    newest_open = db.first_match(open_rows, "group", "-group", "-id")
+    open_members = rows.filter(db.without_index(was_open, using=rows.db))
+    newest_open = db.first_match(open_members, "group", "-group", "-id")
     for waits in (table, dependencies.waits(rows)):
         for_groups = waits.filter(job_id__in=ids - held).exclude(group=None)
         found = list(for_groups.values_list("pk", "job_id", "group"))
