@@ -166,6 +166,12 @@ def check_whole(
         raise ValueError(f"{what} must be at most {most:,}.")
 
 
+def check_flag(what: str, value: Any) -> None:
+    """Raise TypeError unless the value is a bool, 0, 1 or None. The string "False" is true."""
+    if value not in (True, False, None):
+        raise TypeError(f"{what} must be True or False, not {value!r}.")
+
+
 def check_queue(name: str) -> str:
     """Return the name of a queue if every interface and `--queues` can use it; raise otherwise.
 

@@ -14,6 +14,7 @@ from django.db.models import BigIntegerField, QuerySet
 from django_leasequeue.jobs import actions, followers, retry
 from django_leasequeue.jobs.actions import Action, batches
 from django_leasequeue.jobs.change import refusal
+from django_leasequeue.management.arguments import a_json, an_instant
 from django_leasequeue.management.job_choice import (
     Console,
     add_common,
@@ -25,7 +26,6 @@ from django_leasequeue.management.job_choice import (
     warn_of_misspelt,
     wrong,
 )
-from django_leasequeue.management.terminal import a_json, a_span, an_instant
 from django_leasequeue.models import Job
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.worker.log import plural
@@ -63,7 +63,7 @@ _TO_BE = {
     "queue": Option("--to-queue", str, "NAME", "Move them to this queue."),
     "delay": Option(
         "--delay",
-        a_span,
+        str,
         "SPAN",
         "Make them due after this delay, in seconds or as 15m; 0 means now.",
     ),
@@ -145,6 +145,8 @@ def change_jobs(change: Change, console: Console) -> str | None:
     action = change.action
     options = {name: console.arguments[f"new_{name}"] for name in change.options}
     matching = chosen(console, None if console.arguments["ids"] else change.statuses)
+    if not (console.is_quiet and console.arguments["yes"]):
+        console.say_times()
     found = _found(console, matching)
     if change.options:
         _check(console, options, found)

@@ -4,29 +4,25 @@ All verbs are called with a `Console`: the database, the screen, and the options
 """
 
 import contextlib
-from argparse import ArgumentParser, ArgumentTypeError
+from argparse import ArgumentParser
 from collections.abc import Iterable
 from dataclasses import dataclass
-from datetime import datetime, timedelta
 from typing import Any
 
 from django.core.management.base import CommandError
 from django.db.models import Q, QuerySet
-from django.utils import timezone
 
-from django_leasequeue import db
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs.queues import unknown_queue_message, unknown_queues
 from django_leasequeue.jobs.search import State, in_state
-from django_leasequeue.management.terminal import (
-    Screen,
-    a_span,
-    a_text,
+from django_leasequeue.management.arguments import (
+    a_limit,
+    a_name,
+    a_queue,
     add_database,
-    an_instant,
-    as_json,
 )
+from django_leasequeue.management.terminal import Screen, as_json
 from django_leasequeue.models import Job
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
@@ -36,12 +32,16 @@ _FILTERS = ("queue", "task", "status", "state", "group", "older_than", "since", 
 
 @dataclass(frozen=True, slots=True)
 class Console:
-    """What a verb is called with. `arguments`: its options by name."""
+    """What a verb is called with.
+
+    `arguments`: its options by name. `times`: a sentence about each option that is a time.
+    """
 
     database: str
     screen: Screen
     warnings: Screen
     arguments: dict[str, Any]
+    times: list[str]
 
     @property
     def jobs(self) -> QuerySet[Job]:
@@ -57,6 +57,11 @@ class Console:
     def is_quiet(self) -> bool:
         """Whether only errors are to be told."""
         return self.arguments["verbosity"] < 1
+
+    def say_times(self) -> None:
+        """Print how the options that are times were understood; with --json, to stderr."""
+        for sentence in self.times:
+            (self.warnings if self.wants_json else self.screen).text(sentence)
 
     def json(self, value: Any) -> None:
         """Print a JSON document."""
@@ -78,10 +83,9 @@ def chosen(console: Console, statuses: list[str] | None = None) -> QuerySet[Job]
     if arguments["group"] is not None:
         jobs = jobs.filter(group=arguments["group"])
     if arguments["older_than"] is not None:
-        jobs = jobs.filter(created_at__lt=db.DatabaseNow(-arguments["older_than"]))
+        jobs = jobs.filter(created_at__lt=arguments["older_than"])
     for name, lookup in (("since", "gte"), ("until", "lt")):
         if (at := arguments[name]) is not None:
-            at = db.DatabaseNow(-at) if isinstance(at, timedelta) else at
             ended = Q(**{f"finished_at__{lookup}": at})
             if not statuses or not FINAL.issuperset(statuses):
                 ended |= Q(finished_at=None, **{f"created_at__{lookup}": at})
@@ -99,7 +103,7 @@ def _names(task: str) -> list[str]:
 
 def is_filtered(console: Console) -> bool:
     """Whether any filter was given."""
-    return any(console.arguments[name] is not None for name in _FILTERS)
+    return any(console.arguments[name] not in (None, []) for name in _FILTERS)
 
 
 def warn_of_misspelt(console: Console) -> None:
@@ -141,17 +145,18 @@ def wrong(message: str) -> CommandError:
 def add_filters(parser: ArgumentParser, *, limit: int) -> None:
     """Add the options by which jobs are chosen. `limit`: at most so many unless given."""
     parser.add_argument(
-        "--queue", type=a_text, metavar="NAME", help="Only jobs in this queue."
+        "--queue", type=a_queue, metavar="NAME", help="Only jobs in this queue."
     )
     parser.add_argument(
         "--task",
-        type=a_text,
+        type=a_name,
         metavar="NAME",
         help="Only jobs of this task, including its aliases.",
     )
     parser.add_argument(
         "--status",
         action="append",
+        default=[],
         choices=[status.value for status in Status],
         help="Only jobs with this status; may be given several times.",
     )
@@ -159,24 +164,21 @@ def add_filters(parser: ArgumentParser, *, limit: int) -> None:
         "--state", choices=State.values, help="Only pending jobs in this state."
     )
     parser.add_argument(
-        "--group", type=a_text, metavar="LABEL", help="Only jobs in this group."
+        "--group", type=a_name, metavar="LABEL", help="Only jobs in this group."
     )
     parser.add_argument(
         "--older-than",
-        type=a_span,
         metavar="SPAN",
         help="Only jobs dispatched longer ago than this, in seconds or as 15m, 2h, 7d.",
     )
     parser.add_argument(
         "--since",
-        type=a_time,
         metavar="TIME",
         help="Only jobs that finished at or after this time; unfinished jobs count by their "
         "dispatch time. Examples: 2049-07-01T08:00, midnight, or 2h for two hours ago.",
     )
     parser.add_argument(
         "--until",
-        type=a_time,
         metavar="TIME",
         help="Like --since, but only jobs before this time.",
     )
@@ -187,28 +189,6 @@ def add_filters(parser: ArgumentParser, *, limit: int) -> None:
         metavar="N",
         help=f"Maximum number of jobs, newest first. Default: {limit}.",
     )
-
-
-def a_time(text: str) -> datetime | timedelta:
-    """Return an instant, or how long ago it is by the database's clock; for argparse's `type`."""
-    if text == "midnight":
-        now = datetime.now(timezone.get_current_timezone())
-        return now.replace(hour=0, minute=0, second=0, microsecond=0)
-    with contextlib.suppress(ArgumentTypeError):
-        return an_instant(text)
-    with contextlib.suppress(ArgumentTypeError):
-        return timedelta(seconds=a_span(text))
-    raise ArgumentTypeError(
-        f"{text!r} is not a valid time; write 2049-07-01T08:00, midnight, or 2h for two hours "
-        "ago."
-    )
-
-
-def a_limit(text: str) -> int:
-    """Return the value of a --limit, which every database must be able to count to."""
-    if not (text.isdecimal() and 1 <= int(text) <= 10**9):
-        raise ArgumentTypeError("must be at least 1 and at most 1,000,000,000")
-    return int(text)
 
 
 def add_ids(parser: ArgumentParser) -> None:

@@ -21,10 +21,9 @@ from django_leasequeue.jobs import dependencies, groups
 from django_leasequeue.jobs.actions import batches
 from django_leasequeue.jobs.causes import Kind, in_short, last_error
 from django_leasequeue.jobs.search import Search, State, state_of
+from django_leasequeue.management.arguments import a_limit, a_queue, a_span, a_text
 from django_leasequeue.management.job_choice import (
     Console,
-    a_limit,
-    a_time,
     add_common,
     add_filters,
     chosen,
@@ -32,7 +31,6 @@ from django_leasequeue.management.job_choice import (
     with_now,
     wrong,
 )
-from django_leasequeue.management.terminal import a_span, a_text
 from django_leasequeue.models import Job, Queue, Step, Worker
 from django_leasequeue.monitoring import (
     MOST_COUNTED,
@@ -419,20 +417,18 @@ def add_stats_arguments(parser: ArgumentParser) -> None:
     )
     start.add_argument(
         "--since",
-        type=a_time,
         metavar="TIME",
         help="Count failures from this time on, such as 2049-07-01T08:00, midnight, or 2h for "
         "two hours ago.",
     )
     parser.add_argument(
         "--until",
-        type=a_time,
         metavar="TIME",
         help="Count only failures before this time.",
     )
     parser.add_argument(
         "--queue",
-        type=a_text,
+        type=a_queue,
         action="append",
         default=[],
         metavar="NAME",
@@ -501,12 +497,8 @@ def show_stats(console: Console) -> str | None:
 
 def _period(console: Console) -> tuple[datetime, datetime]:
     """Return the instants between which failures are counted."""
-    asked, now = console.arguments, db.database_now(console.database)
-    since, until = (
-        now - at if isinstance(at, timedelta) else at
-        for at in (asked["since"], asked["until"])
-    )
-    until = until or now
+    asked = console.arguments
+    since, until = asked["since"], asked["until"] or db.database_now(console.database)
     try:
         since = since or until - timedelta(seconds=asked["window"])
     except OverflowError:

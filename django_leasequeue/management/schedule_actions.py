@@ -14,15 +14,15 @@ from django_leasequeue.exceptions import (
     UndiscoverableTask,
     UnknownTask,
 )
-from django_leasequeue.management.job_choice import Console, a_limit, add_common
-from django_leasequeue.management.terminal import (
+from django_leasequeue.management.arguments import (
     a_json,
+    a_limit,
     a_span,
     a_text,
     an_instant,
-    system_user,
-    told,
 )
+from django_leasequeue.management.job_choice import Console, add_common
+from django_leasequeue.management.terminal import system_user, told
 from django_leasequeue.models import Schedule
 from django_leasequeue.models.schedule import ScheduleQuerySet
 from django_leasequeue.tasks.cron import CRON

@@ -1,14 +1,12 @@
-"""Write what the commands tell: tables, texts, JSON and errors; read spans, instants and JSON.
+"""Write what the commands tell: tables, texts, JSON and errors.
 
 Everything is made safe first, since a job's texts could hold codes that a terminal obeys.
 """
 
-import argparse
 import getpass
 import io
 import json
 import os
-import re
 import textwrap
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -17,9 +15,8 @@ from typing import Any
 from uuid import UUID
 
 from django.core.management.base import CommandError, OutputWrapper
-from django.db import Error, connections, router
+from django.db import Error
 from django.db.models import QuerySet
-from django.utils import timezone
 from rich.cells import cell_len
 from rich.console import Console
 from rich.style import Style
@@ -27,8 +24,6 @@ from rich.table import Table
 from rich.text import Text
 
 from django_leasequeue import db
-from django_leasequeue.clock import seconds
-from django_leasequeue.models import Job
 from django_leasequeue.worker.log import safe
 
 # Columns where there is no terminal to ask: nothing is cut or wrapped for a file or a pipe.
@@ -43,8 +38,6 @@ _STYLES = {
     "failed": "red",
     "cancelled": "dim",
 }
-_UNITS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
-_SPAN = re.compile(r"(\d+(?:\.\d+)?)([smhdw]?)")
 
 
 class Screen:
@@ -235,66 +228,9 @@ def _plain(value: Any) -> Any:
     raise TypeError(f"{type(value).__name__} is not JSON serializable.")
 
 
-def add_database(parser: argparse.ArgumentParser) -> None:
-    """Add the option by which a command is told its database: see database_of()."""
-    parser.add_argument(
-        "--database",
-        choices=tuple(connections),
-        help="The alias of the database that holds the jobs.",
-    )
-
-
-def database_of(arguments: dict[str, Any]) -> str:
-    """Return the alias that a command was given; as routed if none, or None, was."""
-    return arguments["database"] or router.db_for_write(Job)
-
-
 def system_user() -> str:
     """Return the name of the operating system's user, "" if there is none."""
     try:
         return getpass.getuser()
     except (ImportError, KeyError, OSError):
         return ""  # a process in a container may have no name
-
-
-def a_text(text: str) -> str:
-    """Return a text that can be sent to a database; for argparse's `type`."""
-    try:
-        text.encode()
-    except UnicodeEncodeError:
-        raise argparse.ArgumentTypeError(f"{text!r} is not valid UTF-8.") from None
-    return text
-
-
-def a_span(text: str) -> float:
-    """Return "90", "90s", "15m", "2h", "7d" or "4w" in seconds; for argparse's `type`."""
-    match = _SPAN.fullmatch(text.strip())
-    if match is None:
-        raise argparse.ArgumentTypeError(
-            f"{text!r} is not a valid duration; write seconds, or 15m, 2h, 7d, 4w."
-        )
-    try:
-        return seconds(float(match[1]) * _UNITS[match[2]], what="the span")
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from error
-
-
-def an_instant(text: str) -> datetime:
-    """Return "2049-07-01T08:00" as an aware datetime, in the project's zone unless it names one."""
-    try:
-        at = datetime.fromisoformat(text.strip())
-    except ValueError:
-        raise argparse.ArgumentTypeError(
-            f"{text!r} is not a valid time; write 2049-07-01T08:00, or 2049-07-01T08:00+02:00."
-        ) from None
-    return timezone.make_aware(at) if timezone.is_naive(at) else at
-
-
-def a_json(text: str) -> Any:
-    """Return a JSON document as its value."""
-    try:
-        return json.loads(text)
-    except (ValueError, RecursionError) as error:
-        raise argparse.ArgumentTypeError(
-            f"{text!r} is not valid JSON: {error}."
-        ) from None

@@ -71,8 +71,10 @@ def found_in(folder):
 def drain_here(capsys):
     """Drain in this process, which starts quickly; returns what was printed."""
 
-    def run(*arguments):
-        call_command("runjobs", "--in-process", "--drain", "--threads=2", *arguments)
+    def run(*arguments, threads=2, **options):
+        call_command(
+            "runjobs", "--in-process", "--drain", *arguments, threads=threads, **options
+        )
         return capsys.readouterr().err
 
     return run
@@ -128,6 +130,16 @@ def test_options_that_make_no_sense_are_refused(arguments, message):
     with pytest.raises(CommandError, match=message) as caught:
         call_command("runjobs", *arguments)
     assert caught.value.returncode == (2 if "--job=1" in arguments else 1)
+
+
+def test_each_exclude_counts_and_a_misspelt_one_is_logged(drain_here, caplog):
+    jobs = [JobFactory(queue=name) for name in ("video", "mail")]
+    drain_here(
+        "--exclude=video", "--exclude=mail", "--exclude=defualt", skip_checks=False
+    )
+    assert [row(job)["attempts"] for job in jobs] == [0, 0]
+    [line] = [text for text in caplog.messages if "--exclude" in text]
+    assert "'defualt'" in line and line.endswith("Did you mean 'default'?")
 
 
 def test_where_no_memory_is_told_there_is_no_limit_of_it(monkeypatch):
@@ -419,7 +431,7 @@ def test_queues_are_taken_in_order_and_excluded_ones_never(drain_here, tmp_path)
     Path(path).touch()
     for queue in ("late", "other", "never", "early"):
         tasks.record_run.using(queue=queue).dispatch(path, queue)
-    drain_here("--queues=early,*,late", "--exclude=never", "--threads=1")
+    drain_here("--queues=early,*,late", "--exclude=never", threads=1)
     assert Path(path).read_text().split() == ["early", "other", "late"]
     assert statuses()[Status.PENDING] == 1
 

@@ -1,6 +1,5 @@
 """management.terminal: what jobs hold is shown, and nothing of it is obeyed."""
 
-import argparse
 import io
 import json
 import os
@@ -11,7 +10,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.core.management.base import OutputWrapper
 
-from django_leasequeue.management.terminal import Screen, a_span, as_json
+from django_leasequeue.management.terminal import Screen, as_json
 from django_leasequeue.worker.log import safe
 
 # Clears the screen, sets the title, pastes into the shell, hides, turns the direction.
@@ -136,27 +135,6 @@ def test_json_is_ascii():
     }
     with pytest.raises(TypeError, match="object"):
         as_json(object())
-
-
-@pytest.mark.parametrize(
-    ("text", "seconds"),
-    [
-        ("90", 90),
-        ("90s", 90),
-        ("1.5m", 90),
-        (" 2h ", 7200),
-        ("7d", 604800),
-        ("1w", 604800),
-    ],
-)
-def test_spans(text, seconds):
-    assert a_span(text) == seconds
-
-
-@pytest.mark.parametrize("text", ["", "h", "-5", "1y", "1 h 2", "9999w", "1e3"])
-def test_no_spans(text):
-    with pytest.raises(argparse.ArgumentTypeError):
-        a_span(text)
 
 
 @pytest.mark.parametrize(

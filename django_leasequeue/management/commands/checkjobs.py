@@ -5,20 +5,20 @@ import socket
 from argparse import ArgumentParser
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError, no_translations
+from django.core.management.base import CommandError, no_translations
 from django.db import Error
 
 from django_leasequeue import db
-from django_leasequeue.management.job_choice import misspelt_queues
-from django_leasequeue.management.terminal import (
-    Screen,
+from django_leasequeue.management.arguments import (
+    StrictCommand,
+    a_name,
+    a_queue,
     a_span,
-    a_text,
     add_database,
-    as_json,
     database_of,
-    told,
 )
+from django_leasequeue.management.job_choice import misspelt_queues
+from django_leasequeue.management.terminal import Screen, as_json, told
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import Health, Limits, health
 from django_leasequeue.tasks import registry
@@ -26,7 +26,7 @@ from django_leasequeue.worker.database import TimeLimit, lift_time_limit
 from django_leasequeue.worker.log import plural
 
 
-class Command(BaseCommand):
+class Command(StrictCommand):
     """Ask the database and judge by thresholds: for monitoring, and as a probe."""
 
     help = (
@@ -38,6 +38,7 @@ class Command(BaseCommand):
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         usual = Limits()
         parser.add_argument(
             "--max-age",
@@ -77,7 +78,7 @@ class Command(BaseCommand):
         )
         parser.add_argument(
             "--queue",
-            type=a_text,
+            type=a_queue,
             action="append",
             default=[],
             metavar="NAME",
@@ -85,7 +86,7 @@ class Command(BaseCommand):
         )
         parser.add_argument(
             "--host",
-            type=a_text,
+            type=a_name,
             nargs="?",
             const=socket.gethostname(),
             metavar="NAME",

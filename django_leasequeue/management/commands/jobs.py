@@ -6,11 +6,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 from django.utils import translation
 
 from django_leasequeue.management import job_reports as reports
 from django_leasequeue.management import schedule_actions
+from django_leasequeue.management.arguments import (
+    StrictCommand,
+    database_of,
+    make_strict,
+)
 from django_leasequeue.management.job_changes import (
     CHANGES,
     add_change_arguments,
@@ -20,8 +25,9 @@ from django_leasequeue.management.job_choice import Console, add_common
 from django_leasequeue.management.terminal import (
     Screen,
     database_errors_told,
-    database_of,
 )
+from django_leasequeue.management.times import resolve_times
+from django_leasequeue.models import Job
 
 
 class Verb(NamedTuple):
@@ -56,7 +62,7 @@ VERBS = {
 }
 
 
-class Command(BaseCommand):
+class Command(StrictCommand):
     """Look at jobs, ask why they don't run, and change what becomes of them."""
 
     help = (
@@ -70,9 +76,9 @@ class Command(BaseCommand):
     def add_arguments(self, parser: ArgumentParser) -> None:
         verbs = parser.add_subparsers(dest="verb", metavar="VERB")
         for name, verb in VERBS.items():
-            verb.add_arguments(
-                verbs.add_parser(name, help=verb.help, description=verb.help)
-            )
+            subparser = verbs.add_parser(name, help=verb.help, description=verb.help)
+            make_strict(subparser)
+            verb.add_arguments(subparser)
 
     def handle(self, *args: Any, **arguments: Any) -> None:
         """Do what was asked for. Raise CommandError unless all of it was done."""
@@ -87,15 +93,18 @@ class Command(BaseCommand):
             color = False
         elif arguments["force_color"]:
             color = True
-        console = Console(
-            database=database_of(arguments),
-            screen=Screen(self.stdout, color),
-            warnings=Screen(self.stderr, color),
-            arguments=arguments,
-        )
+        screen, warnings = Screen(self.stdout, color), Screen(self.stderr, color)
+        verb, database = arguments["verb"], database_of(arguments)
         # The sentences of `why` are translated whole, of what other verbs say only some parts.
-        language = translation.get_language() if arguments["verb"] == "why" else None
-        with translation.override(language), database_errors_told(console.jobs):
-            undone = VERBS[arguments["verb"]].run(console)
+        language = translation.get_language() if verb == "why" else None
+        with (
+            translation.override(language),
+            database_errors_told(Job.objects.using(database)),
+        ):
+            times = resolve_times(
+                arguments, database, changes_jobs=verb in CHANGES, warn=warnings.text
+            )
+            console = Console(database, screen, warnings, arguments, times)
+            undone = VERBS[verb].run(console)
         if undone:
             raise CommandError(undone, returncode=1)

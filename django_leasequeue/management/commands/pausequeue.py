@@ -7,26 +7,30 @@ import shlex
 from argparse import ArgumentParser
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_leasequeue.clock import local_time
+from django_leasequeue.management.arguments import (
+    StrictCommand,
+    add_database,
+    database_of,
+)
 from django_leasequeue.management.job_choice import misspelt_queues
 from django_leasequeue.management.terminal import (
-    add_database,
     database_errors_told,
-    database_of,
     system_user,
 )
 from django_leasequeue.models import Job, Queue
 
 
-class QueueCommand(BaseCommand):
+class QueueCommand(StrictCommand):
     """A command that changes one queue, in the name of the user who calls it."""
 
     # It has to work also, and above all, when the project's code is broken.
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         parser.add_argument("name", help="The queue's exact name.")
         parser.add_argument(
             "--by",

@@ -4,22 +4,23 @@ from argparse import ArgumentParser
 from collections import Counter
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_leasequeue.jobs.queues import tasks_own, unknown_queues
-from django_leasequeue.management.terminal import (
-    a_text,
+from django_leasequeue.management.arguments import (
+    StrictCommand,
+    a_queue,
     add_database,
-    database_errors_told,
     database_of,
 )
+from django_leasequeue.management.terminal import database_errors_told
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring.runs import sum_reports
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.threads import Stop, handled, stopper
 
 
-class Command(BaseCommand):
+class Command(StrictCommand):
     """Prune once, as workers do in the background. May be run by hand or by cron beside them."""
 
     help = (
@@ -29,12 +30,15 @@ class Command(BaseCommand):
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         parser.add_argument(
             "--dry-run",
             action="store_true",
             help="Count the jobs without removing them.",
         )
-        parser.add_argument("--queue", type=a_text, help="Only the jobs of this queue.")
+        parser.add_argument(
+            "--queue", type=a_queue, help="Only the jobs of this queue."
+        )
         add_database(parser)
 
     def handle(self, *args: Any, **arguments: Any) -> None:

@@ -10,17 +10,27 @@ from argparse import ArgumentParser
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import fields
+from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from django.core.exceptions import ImproperlyConfigured
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 from django.db import Error, InterfaceError, OperationalError, connections, router
 
 from django_leasequeue.conf import conf
 from django_leasequeue.db.transactions import is_as_configured
 from django_leasequeue.exceptions import JobNotRunnable
 from django_leasequeue.imports import StoppedBySignal
-from django_leasequeue.jobs.queues import tasks_own, unknown_queues
+from django_leasequeue.jobs.queues import (
+    declared_queues,
+    tasks_own,
+    unknown_queues,
+)
+from django_leasequeue.management.arguments import (
+    JoinWithCommas,
+    StrictCommand,
+    add_database,
+)
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import log, threads
@@ -49,7 +59,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Command(BaseCommand):
+class Command(StrictCommand):
     """Start a worker. The defaults of its options are the settings in LEASEQUEUE."""
 
     help = (
@@ -59,16 +69,20 @@ class Command(BaseCommand):
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         parser.add_argument(
             "--queues",
+            action=JoinWithCommas,
             default="*",
             help="Queues to take jobs from, in strict order, separated by commas; * stands "
-            "for every queue not named. Default: *",
+            "for every queue not named. May be given several times. Default: *",
         )
         parser.add_argument(
             "--exclude",
+            action=JoinWithCommas,
             default="",
-            help="Queues never to take jobs from, separated by commas.",
+            help="Queues never to take jobs from, separated by commas. May be given several "
+            "times.",
         )
         parser.add_argument("--processes", type=int, help="Number of child processes.")
         parser.add_argument(
@@ -132,11 +146,7 @@ class Command(BaseCommand):
             action="store_true",
             help="Run jobs in the current process, for debuggers and Windows.",
         )
-        parser.add_argument(
-            "--database",
-            choices=tuple(connections),
-            help="The alias of the database that holds the jobs.",
-        )
+        add_database(parser)
 
     def run_from_argv(self, argv: list[str]) -> None:
         """See BaseCommand. From here on a signal ends it with 0, as once it runs.
@@ -365,6 +375,9 @@ def worker_options(arguments: dict[str, Any]) -> WorkerOptions:
             f"There is no database {database!r}. DATABASES has {', '.join(connections)}."
         )
     arguments = {**arguments, "database": database}
+    for name in ("queues", "exclude"):
+        if isinstance(arguments[name], list | tuple):  # a keyword of call_command()
+            arguments[name] = ",".join(arguments[name])
     if arguments["job"] is not None:
         for name in ("processes", "threads", "async_tasks", "stop_after"):
             arguments[name] = 1
@@ -392,12 +405,21 @@ def warn_of_unknown_queues(options: WorkerOptions) -> None:
     The tasks have to be imported. Raises CommandError if a drain would take no other: it would
     find nothing, and end as if all were done.
     """
+    jobs = Job.objects.using(options.database)
     try:
-        unknown = unknown_queues(
-            options.selection.named, Job.objects.using(options.database)
-        )
+        unknown = unknown_queues(options.selection.named, jobs)
+        excluded = unknown_queues(sorted(options.selection.exclude), jobs)
     except Error:
         return  # the worker waits for its database, and says so
+    for name in excluded:
+        # A queue that is not in use yet may be excluded on purpose.
+        for similar in get_close_matches(name, declared_queues(), n=1):
+            logger.warning(
+                "--exclude names the queue %r, which no task or job uses. Did you mean %r?",
+                name,
+                similar,
+                extra={"queues": [name]},
+            )
     if not unknown:
         return
     names = ", ".join(map(repr, unknown))

@@ -2,19 +2,18 @@
 
 from typing import Any
 
-from django.core.management.base import BaseCommand
-
-from django_leasequeue.management.terminal import (
+from django_leasequeue.management.arguments import (
+    StrictCommand,
     add_database,
-    database_errors_told,
     database_of,
 )
+from django_leasequeue.management.terminal import database_errors_told
 from django_leasequeue.models import Schedule
 from django_leasequeue.schedules import declare
 from django_leasequeue.tasks import registry
 
 
-class Command(BaseCommand):
+class Command(StrictCommand):
     """Store the schedules that the code declares. See docs/schedules.md."""
 
     help = (
@@ -23,6 +22,7 @@ class Command(BaseCommand):
     )
 
     def add_arguments(self, parser: Any) -> None:
+        super().add_arguments(parser)
         add_database(parser)
 
     def handle(self, *args: Any, **arguments: Any) -> None:

@@ -1,0 +1,189 @@
+"""Parse the times, durations and JSON that people type into commands and the admin.
+
+Each parser raises ValueError for invalid text. If the text has two readings, the error names both.
+"""
+
+import json
+import re
+from collections import Counter
+from datetime import UTC, datetime
+from typing import Any
+
+from django.utils import timezone
+
+from django_leasequeue.clock import seconds
+
+# --- Durations
+
+_UNITS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
+_NUMBER = r"[0-9]+(?:\.[0-9]+)?"
+_DURATION = re.compile(rf"({_NUMBER})([smhdwM]?)")
+
+
+def parse_duration(text: str) -> float:
+    """Return a duration such as "90", "90s", "15m", "1.5h", "7d" or "4w" in seconds."""
+    match = _DURATION.fullmatch(text.strip())
+    if match is None:
+        raise ValueError(
+            f"{text!r} is not a valid duration; write seconds, or 15m, 1.5h, 7d, 4w."
+        )
+    number, unit = match.groups()
+    if unit == "M":
+        raise ValueError(
+            f"{text!r} could mean minutes or months; write {number}m for minutes, or "
+            f"{float(number) * 30:g}d for months of 30 days."
+        )
+    return seconds(float(number) * _UNITS[unit], what="the duration")
+
+
+def is_duration(text: str) -> bool:
+    """Return whether the text has the form of a duration: a number with or without a unit."""
+    return _DURATION.fullmatch(text.strip()) is not None
+
+
+# --- Numbers that may not be meant as seconds
+
+_YEAR = "(19[7-9][0-9]|20[0-9][0-9])"
+_MONTH, _DAY = "(0[1-9]|1[0-2])", "(0[1-9]|[12][0-9]|3[01])"
+_SHORT_MONTH, _SHORT_DAY = f"([1-9]|{_MONTH})", f"([1-9]|{_DAY})"
+_CLOCK = "([01][0-9]|2[0-3])[0-5][0-9]"
+_LOOKALIKES = {
+    "a year": [_YEAR],
+    "a date": [
+        rf"{_SHORT_DAY}\.{_SHORT_MONTH}",
+        rf"{_SHORT_MONTH}\.{_SHORT_DAY}",
+        rf"{_SHORT_MONTH}\.{_YEAR}",
+        rf"{_YEAR}\.{_SHORT_MONTH}",
+        rf"{_YEAR}{_MONTH}{_DAY}(\.?{_CLOCK}([0-5][0-9])?)?",
+        f"({_DAY}{_MONTH}|{_MONTH}{_DAY}){_YEAR}",
+    ],
+    "a time of day": [r"([1-9]|[01][0-9]|2[0-4])\.[0-5][0-9]"],
+    "a Unix timestamp": [r"[1-9][0-9]{9,}(\.[0-9]+)?"],
+    "a number with a thousands separator": [r"[1-9][0-9]{0,2}\.[0-9]{3}"],
+}
+# Ordinary numbers of seconds match these by chance, so they apply only where a time is valid too.
+_SHORT_LOOKALIKES = {
+    "a date": [
+        f"({_DAY}{_MONTH}|{_MONTH}{_DAY})([0-9][0-9])?",
+        f"[0-9][0-9]{_MONTH}{_DAY}",
+        f"{_YEAR}{_MONTH}",
+    ],
+    "a time of day": [_CLOCK],
+}
+
+
+def other_reading(text: str, *, may_be_time: bool = False) -> str | None:
+    """Return what a bare number could be besides seconds, such as "a date"; otherwise None.
+
+    `may_be_time`: whether the option also accepts a time. Then "2412" and "1830" count too, but
+    not round numbers of seconds such as "1800".
+    """
+    text = text.strip()
+    tables = [_LOOKALIKES]
+    if may_be_time and re.fullmatch("[0-9]{4,6}", text):
+        is_round = int(text) % 60 == 0 or int(text) % 100 == 0
+        if text.startswith("0") or not is_round:
+            tables.append(_SHORT_LOOKALIKES)
+    for table in tables:
+        for reading, patterns in table.items():
+            if any(re.fullmatch(pattern, text) for pattern in patterns):
+                return reading
+    return None
+
+
+# --- Times
+
+_DATE = r"(?:\d{4}-\d\d-\d\d|\d{8}|\d{4}-?W\d\d(?:-?\d)?)"
+# fromisoformat() alone accepts too much. It reads a fraction of an hour or a minute as one of a
+# second, and any character after the date, even a digit or "+", as the separator.
+_ISO = re.compile(
+    rf"{_DATE}(?:[T _-](?P<time>\d\d(?::?\d\d(?::?\d\d(?:[.,]\d+)?)?)?)"
+    r"(?: ?(?:Z|[+-]\d\d(?::?[0-5]\d){0,2}))?)?",
+    re.ASCII | re.IGNORECASE,
+)
+_DOTTED_TIME = re.compile(rf"({_DATE}[T ])(\d\d?)[.,]([0-5]\d)", re.ASCII)
+_SLASHED_DATE = re.compile(r"(\d\d?)/(\d\d?)/(\d{4}|\d\d)\b", re.ASCII)
+
+
+def parse_time(text: str) -> datetime:
+    """Return an ISO 8601 time as an aware datetime, by default in the current time zone.
+
+    A date alone stands for the start of that day.
+    """
+    stripped = text.strip()
+    if dotted := _DOTTED_TIME.match(stripped):
+        date, hour, digits = dotted.groups()
+        clock = f"{hour:0>2}:{digits}"
+        raise ValueError(
+            f"{text!r} could mean {clock} or {hour}.{digits} hours after midnight; write "
+            f"{date}{clock}."
+        )
+    check_day_and_month(stripped)
+    match = _ISO.fullmatch(stripped)
+    try:
+        value = datetime.fromisoformat(stripped.upper()) if match else None
+    except ValueError:
+        value = None
+    if match is None or value is None:
+        raise ValueError(
+            f"{text!r} is not a valid time; write 2049-07-01T08:00, or 2049-07-01T08:00+02:00."
+        )
+    if timezone.is_aware(value):
+        return value
+    if match["time"]:
+        check_local_time(value)
+    return timezone.make_aware(value)
+
+
+def check_day_and_month(text: str) -> None:
+    """Raise ValueError for a date such as "01/02/2049", whose day and month could be swapped."""
+    match = _SLASHED_DATE.match(text.strip())
+    if match is None:
+        return
+    first, second, year = int(match[1]), int(match[2]), match[3]
+    if first != second and 1 <= first <= 12 and 1 <= second <= 12:
+        year = year if len(year) == 4 else f"20{year}"
+        raise ValueError(
+            f"{text!r} could mean {year}-{first:02}-{second:02} or "
+            f"{year}-{second:02}-{first:02}; write one of these."
+        )
+
+
+def check_local_time(value: datetime) -> None:
+    """Raise ValueError if the current time zone skips or repeats this naive datetime."""
+    zone = timezone.get_current_timezone()
+    first, second = (value.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
+    if first.utcoffset() == second.utcoffset():
+        return
+    is_repeated = first.astimezone(UTC) < second.astimezone(UTC)
+    raise ValueError(
+        f"{value} {'occurs twice' if is_repeated else 'does not exist'} in {zone}, because the "
+        f"clocks change; write {first.isoformat()} or {second.isoformat()}."
+    )
+
+
+# --- JSON
+
+
+class DuplicateKey(ValueError):
+    """A JSON object has a key twice."""
+
+
+def parse_json(text: str) -> Any:
+    """Return the value of a JSON document in which no object repeats a key."""
+    try:
+        return json.loads(text, object_pairs_hook=_without_duplicates)
+    except DuplicateKey:
+        raise
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f"{text!r} is not valid JSON: {error}.") from None
+
+
+def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    for key, count in Counter(key for key, _ in pairs).items():
+        if count > 1:
+            values = (json.dumps(value) for name, value in pairs if name == key)
+            raise DuplicateKey(
+                f"The key {json.dumps(key)} is repeated, with {' and '.join(values)}; keep one."
+            )
+    return dict(pairs)

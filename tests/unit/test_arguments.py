@@ -1,0 +1,103 @@
+"""management.arguments: repeated options, empty values and keywords, in every command."""
+
+import argparse
+
+import pytest
+from django.apps import apps
+from django.core.management import (
+    CommandError,
+    call_command,
+    find_commands,
+    load_command_class,
+)
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from django_leasequeue.management.arguments import StoreOnce
+from django_leasequeue.management.commands.runjobs import worker_options
+
+COMMANDS = find_commands(f"{apps.get_app_config('leasequeue').path}/management")
+
+
+def parser_of(command):
+    return load_command_class("django_leasequeue", command).create_parser("", command)
+
+
+def options_of(parser):
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for subparser in action.choices.values():
+                yield from options_of(subparser)
+        elif action.option_strings and action.nargs != 0:
+            yield action
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_no_option_keeps_only_its_last_value(command):
+    forgetful = {
+        action.dest
+        for action in options_of(parser_of(command))
+        if not isinstance(action, StoreOnce | argparse._AppendAction)
+    }
+    assert forgetful == {"verbosity", "settings", "pythonpath"}  # Django's own
+
+
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        ("jobs delete --queue a --queue b", "--queue: given twice, as 'a' and 'b'"),
+        ("jobs delete --older 7d --older-than 1d", "given twice, as '7d' and '1d'"),
+        ("prunejobs --queue a --queue b", "--queue: given twice"),
+        ("runjobs --threads 1 --threads 2", "--threads: given twice"),
+        ("jobs delete --stat failed", "could match --status, --state"),
+        ("checkjobs --queue a,b", "one queue, not 'a,b'"),
+        ("jobs list --queue *", r"one queue, not '\*'"),
+        ("jobs cancel --queue=", "--queue: must not be empty"),
+        ("jobs cancel --task=", "--task: must not be empty"),
+        ("jobs cancel --group=", "--group: must not be empty"),
+        ("checkjobs --host=", "--host: must not be empty"),
+        ("prunejobs --queue=", "--queue: must not be empty"),
+        ('jobs change 1 --kwargs {"a":1,"a":2}', '"a" is repeated, with 1 and 2'),
+        ("jobs change 1 --run-at 2049-12-24T18.30", "could mean 18:30"),
+        ("jobs schedules put s --starts 2049-12-24T18.30", "could mean 18:30"),
+    ],
+)
+def test_usage_errors(command, message):
+    with pytest.raises(CommandError, match=message):
+        call_command(*command.split())
+
+
+def test_an_option_may_be_repeated_with_the_same_value():
+    assert parser_of("runjobs").parse_args(["--threads=2"] * 2).threads == 2
+
+
+@settings(derandomize=True, database=None, max_examples=40)
+@given(
+    st.lists(st.text("abé-: ", max_size=3), min_size=1, max_size=5),
+    st.lists(st.booleans(), min_size=5, max_size=5),
+)
+def test_commas_and_repetitions_name_the_same_queues(texts, repeats):
+    names = [f"q{text}{number}" for number, text in enumerate(texts)]
+
+    def selection(flag):
+        words = [f"{flag}={names[0]}"]
+        for name, repeat in zip(names[1:], repeats, strict=False):
+            words += [f"{flag}={name}" if repeat else f"{words.pop()}, {name}"]
+        return worker_options(vars(parser_of("runjobs").parse_args(words))).selection
+
+    assert selection("--queues").queues == tuple(names)
+    assert selection("--exclude").exclude == set(names)
+
+
+def test_queues_may_be_a_list_in_call_command():
+    arguments = vars(parser_of("runjobs").parse_args([])) | {"queues": ["a", "b"]}
+    assert worker_options(arguments).selection.queues == ("a", "b")
+
+
+@pytest.mark.parametrize(
+    ("command", "keyword"),
+    [("jobs delete 1", "yes"), ("prunejobs", "dry_run"), ("runjobs", "drain")],
+)
+def test_a_string_is_no_flag_in_call_command(command, keyword):
+    with pytest.raises(CommandError, match=f"{keyword} must be True or False"):
+        call_command(*command.split(), **{keyword: "False"})

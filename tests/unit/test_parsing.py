@@ -1,0 +1,223 @@
+"""parsing.py: typed text is read as it was meant, or refused."""
+
+import json
+from datetime import UTC, date, datetime, timedelta
+from datetime import timezone as fixed_zone
+from zoneinfo import ZoneInfo
+
+import pytest
+from django.utils import timezone
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from django_leasequeue.clock import LONGEST
+from django_leasequeue.parsing import (
+    other_reading,
+    parse_duration,
+    parse_json,
+    parse_time,
+)
+
+seeded = settings(derandomize=True, database=None, max_examples=60)
+UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
+DATES = st.dates(date(1970, 1, 1), date(2099, 12, 31))
+TIMES = st.datetimes(datetime(1970, 1, 2), datetime(2099, 1, 1))  # noqa: DTZ001
+PADDING = st.text(" \t\n", max_size=2)
+
+# --- Durations
+
+
+@seeded
+@given(st.integers(0, 500_000), st.sampled_from(list(UNITS)), PADDING)
+def test_a_duration_equals_its_timedelta(hundredths, unit, padding):
+    number = f"{hundredths // 100}.{hundredths % 100:02}".removesuffix(".00")
+    expected = timedelta(**{UNITS[unit]: hundredths}).total_seconds() / 100
+    assert parse_duration(f"{padding}{number}{unit}{padding}") == pytest.approx(
+        expected
+    )
+
+
+@seeded
+@given(st.text("0123456789.,_-e smhdwMy٣", max_size=5))
+def test_any_text_is_a_valid_duration_or_a_value_error(text):
+    try:
+        seconds = parse_duration(text)
+    except ValueError:
+        return
+    assert 0 <= seconds <= LONGEST
+    assert set(text.strip()) <= set("0123456789.smhdw")
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["", "h", "-5", "1y", "1mo", "1 h", "9999w", "1e3", "1_000", "1,5", "nan", "٢٠٢٦"],
+)
+def test_invalid_durations(text):
+    with pytest.raises(ValueError, match="duration"):
+        parse_duration(text)
+
+
+def test_a_capital_m_could_be_minutes_or_months():
+    assert (parse_duration("6m"), parse_duration("90")) == (360, 90)
+    with pytest.raises(ValueError, match="6m for minutes, or 180d for months"):
+        parse_duration("6M")
+
+
+# --- Numbers that may not be meant as seconds
+
+
+@seeded
+@given(DATES)
+def test_every_date_that_is_also_a_number_is_recognised(day):
+    for form in (
+        "%d.%m",
+        "%m.%d",
+        "%m.%Y",
+        "%Y.%m",
+        "%Y",
+        "%Y%m%d",
+        "%d%m%Y",
+        "%m%d%Y",
+    ):
+        assert other_reading(day.strftime(form)), form
+    assert other_reading(f"{day.day}.{day.month}") == "a date"
+
+
+@seeded
+@given(st.floats(1e9, 4e9))
+def test_every_timestamp_is_recognised(timestamp):
+    for text in (f"{timestamp}", f"{timestamp:.0f}", f"{timestamp * 1000:.0f}"):
+        assert other_reading(text)
+
+
+def test_round_numbers_of_seconds_have_one_reading():
+    usual = [*range(1000), 1200, 1500, 1800, 2400, 5000, 0.5, 0.25, 90.5]
+    usual += [3600 * hours for hours in range(49)]
+    usual += [86400 * days for days in (*range(32), 60, 90, 180, 365, 730, 3650)]
+    assert [one for one in usual if other_reading(str(one), may_be_time=True)] == []
+
+
+@pytest.mark.parametrize("text", ["2412", "1224", "0600", "1830", "241226", "202612"])
+def test_short_forms_count_only_where_a_time_is_valid(text):
+    assert other_reading(text, may_be_time=True)
+    assert other_reading(text) is None
+    assert other_reading(f"{text}s", may_be_time=True) is None
+
+
+# --- Times
+
+
+@seeded
+@given(
+    TIMES,
+    st.integers(-12 * 4, 14 * 4),
+    st.sampled_from("T "),
+    st.sampled_from(["minutes", "seconds", "milliseconds", "microseconds"]),
+    PADDING,
+)
+def test_iso_times_round_trip(naive, quarters, separator, precision, padding):
+    value = naive.replace(tzinfo=fixed_zone(timedelta(minutes=15 * quarters)))
+    text = value.isoformat(separator, precision)
+    parsed = parse_time(f"{padding}{text}{padding}")
+    assert parsed.isoformat(separator, precision) == text
+
+
+@seeded
+@given(TIMES, st.sampled_from(".,;h"), st.sampled_from(["", ":00", ".00", "+02:00"]))
+def test_a_time_without_its_colon_is_refused(value, mark, rest):
+    with pytest.raises(ValueError, match="write"):
+        parse_time(f"{value:%Y-%m-%d %H}{mark}{value:%M}{rest}")
+
+
+@seeded
+@given(
+    st.sampled_from(
+        [
+            ("Europe/Berlin", "2025-03-30T01:00Z"),
+            ("Europe/Berlin", "2025-10-26T01:00Z"),
+            ("Europe/Dublin", "2025-10-26T01:00Z"),
+            ("Australia/Lord_Howe", "2025-04-05T15:00Z"),
+            ("Australia/Lord_Howe", "2025-10-04T15:30Z"),
+        ]
+    ),
+    st.integers(-8, 8),
+)
+def test_a_local_time_is_accepted_if_it_occurs_exactly_once(change, quarters):
+    zone, step = ZoneInfo(change[0]), timedelta(minutes=15)
+    around = [datetime.fromisoformat(change[1]) + n * step for n in range(-16, 17)]
+    naive = around[16].astimezone(zone).replace(tzinfo=None) + quarters * step
+    instants = [
+        at for at in around if at.astimezone(zone).replace(tzinfo=None) == naive
+    ]
+    with timezone.override(zone):
+        if len(instants) == 1:
+            assert parse_time(str(naive)).astimezone(UTC) == instants[0]
+        else:
+            problem = "occurs twice" if instants else "does not exist"
+            with pytest.raises(ValueError, match=problem):
+                parse_time(str(naive))
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("2049-12-24", "2049-12-24T00:00+01:00"),
+        ("20491224", "2049-12-24T00:00+01:00"),
+        ("2049-12-24 18", "2049-12-24T18:00+01:00"),
+        ("20491224T1830", "2049-12-24T18:30+01:00"),
+        ("2049-12-24t18:30z", "2049-12-24T18:30+00:00"),
+        ("2049-12-24 18:30:15 +0200", "2049-12-24T18:30:15+02:00"),
+    ],
+)
+def test_other_iso_forms(text, expected):
+    with timezone.override("Europe/Berlin"):
+        assert parse_time(text) == datetime.fromisoformat(expected)
+
+
+def test_a_day_whose_midnight_is_skipped_starts_after_the_gap():
+    with timezone.override("America/Santiago"):
+        start = parse_time("2025-09-07").astimezone(UTC)
+    assert start == datetime(2025, 9, 7, 4, tzinfo=UTC)
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("2049-12-24 18.30", "18:30 or 18.30 hours"),
+        ("2049-12-24 8.30", "write 2049-12-24 08:30"),
+        ("01/02/2026", "2026-01-02 or 2026-02-01"),
+        ("2025-10-26 02:30", r"02:30:00\+02:00 or 2025-10-26T02:30:00\+01:00"),
+        # fromisoformat() reads these as 18:30:00.15, as two o'clock, and as a time in 1801.
+        ("2049-12-24 18:30.15", "not a valid time"),
+        ("2049-12-24+02:00", "not a valid time"),
+        ("1801011012345", "not a valid time"),
+        ("2049-02-30", "not a valid time"),
+        ("24.12.2049", "not a valid time"),
+        ("", "not a valid time"),
+    ],
+)
+def test_invalid_and_ambiguous_times(text, message):
+    with timezone.override("Europe/Berlin"), pytest.raises(ValueError, match=message):
+        parse_time(text)
+
+
+# --- JSON
+
+VALUES = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.text('aé"', max_size=2),
+    lambda inner: (
+        st.lists(inner, max_size=2)
+        | st.dictionaries(st.sampled_from("abc"), inner, max_size=2)
+    ),
+    max_leaves=4,
+)
+
+
+@settings(seeded, max_examples=30)
+@given(VALUES)
+def test_json_round_trips_unless_a_key_is_repeated(value):
+    text = json.dumps(value)
+    assert parse_json(text) == value
+    with pytest.raises(ValueError, match='"key" is repeated') as caught:
+        parse_json(f'[{{"key": {text}, "other": 0, "key": 1.5}}]')
+    assert f"{text} and 1.5" in str(caught.value)
