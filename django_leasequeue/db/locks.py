@@ -9,7 +9,6 @@ Here too: how writes go around rows that the database refuses to change.
 """
 
 import contextlib
-import logging
 import random
 import time
 from collections import defaultdict
@@ -32,6 +31,7 @@ from django_leasequeue.db.errors import (
     is_transient,
 )
 from django_leasequeue.db.transactions import is_read_committed, read_committed
+from django_leasequeue.loggers import PackageLogger
 
 # Seconds for which `lock_if_unchanged` asks InnoDB for locks without queueing, since it keeps
 # those that it queued for. Claims and settles are over long before. What lasts longer is a slow
@@ -382,7 +382,7 @@ _MOST = 1000
 # Jobs that a line of the log names.
 _NAMED = 50
 
-logger = logging.getLogger("django_leasequeue.worker")
+logger = PackageLogger("django_leasequeue.worker")
 
 # By alias, then by primary key: until when to leave it alone, by `clock.now()`.
 _refused: defaultdict[str, dict[int, float]] = defaultdict(dict)

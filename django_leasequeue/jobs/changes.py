@@ -27,6 +27,7 @@ from django_leasequeue import db
 from django_leasequeue.conf import conf
 from django_leasequeue.fields import NOW, UTCDateTimeField
 from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.loggers import PackageLogger
 from django_leasequeue.outcomes import (
     Cancelled,
     Failed,
@@ -56,7 +57,7 @@ NOT_SOLO = {"recoveries": 0, "lost_alone": 0, "suspect": 0}
 # The columns that withdraw a request for another run.
 NO_RERUN = {"rerun": False, "next_args": None, "next_kwargs": None}
 Entry = dict[str, Any]
-logger = logging.getLogger("django_leasequeue.jobs")
+logger = PackageLogger("django_leasequeue.jobs")
 
 
 # What the outcome of a run writes

@@ -39,6 +39,7 @@ from django_leasequeue.jobs.insert import (
     store_group_waits,
 )
 from django_leasequeue.jobs.supersede import supersede
+from django_leasequeue.loggers import PackageLogger
 from django_leasequeue.signals import job_dispatched
 from django_leasequeue.states import AWAITS_JOBS
 from django_leasequeue.tasks.job_spec import Place, PreparedJob, Series
@@ -55,7 +56,7 @@ Key = tuple[str, str]
 # Where in the batch each dedup id is wanted, in order.
 Places = dict[Key, list[int]]
 Holders = dict[Key, Any]
-logger = logging.getLogger("django_leasequeue.jobs")
+logger = PackageLogger("django_leasequeue.jobs")
 
 
 def _left(deadline: float) -> float:

@@ -5,7 +5,6 @@ the setting TRACING. Arguments and results of jobs never go into a span.
 """
 
 import json
-import logging
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -18,10 +17,12 @@ from opentelemetry.trace import SpanKind, StatusCode
 
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.loggers import PackageLogger, in_worker_thread
 from django_leasequeue.outcomes import NAMES, Failed, Outcome, RetryLater, Snoozed
 from django_leasequeue.tasks.job_spec import PreparedJob
+from django_leasequeue.worker import output
 
-logger = logging.getLogger("django_leasequeue.tracing")
+logger = PackageLogger("django_leasequeue.tracing")
 _tracer = trace.get_tracer("django_leasequeue")
 
 
@@ -34,6 +35,7 @@ def flush(seconds: float) -> None:
     """Have the SDK export the spans that it still holds, and wait for at most `seconds`."""
     force_flush = getattr(trace.get_tracer_provider(), "force_flush", None)
     if force_flush is not None:
+        output.flush(seconds)
         # The SDK's own timeout does not interrupt an export to a silent collector.
         thread = threading.Thread(
             target=force_flush, name="leasequeue-spans", daemon=True
@@ -83,8 +85,16 @@ def _send_span(name: str, attributes: dict[str, Any]) -> Iterator[trace.Span]:
         with _attached(trace.set_span_in_context(span)):
             yield span
     finally:
-        with _errors_logged():
-            span.end()
+        if in_worker_thread():
+            # A schedule's tick, whose transaction must not wait for the exporter.
+            output.end_span(_end_span, span, time.time_ns())
+        else:
+            _end_span(span, None)
+
+
+def _end_span(span: trace.Span, at: int | None) -> None:
+    with _errors_logged():
+        span.end(at)
 
 
 def start_run(job: ClaimedJob) -> "RunSpan | None":
@@ -135,7 +145,7 @@ class RunSpan:
         return _attached(self._context)
 
     def end(self, outcome: Outcome) -> None:
-        """End the span of a run whose outcome is stored."""
+        """End the span of a run whose outcome is stored. Never waits."""
         events: dict[str, dict[str, Any]] = {}
         error_type = None
         if isinstance(outcome, Failed | RetryLater):
@@ -149,11 +159,12 @@ class RunSpan:
         if isinstance(outcome, RetryLater | Snoozed):
             name = "retry" if isinstance(outcome, RetryLater) else "snooze"
             events[name] = {"leasequeue.delay_seconds": outcome.delay.total_seconds()}
-        self._end(NAMES[type(outcome)], error_type, events)
+        output.end_span(self._end, NAMES[type(outcome)], error_type, events)
 
     def lose(self, why: str) -> None:
-        """End the span of a run whose outcome was refused."""
-        self._end("lost", "lease_lost", {"lease_lost": {"leasequeue.reason": why}})
+        """End the span of a run whose outcome was refused. Never waits."""
+        events = {"lease_lost": {"leasequeue.reason": why}}
+        output.end_span(self._end, "lost", "lease_lost", events)
 
     def _end(
         self, outcome: str, error_type: str | None, events: dict[str, dict[str, Any]]

@@ -15,6 +15,7 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.states import AWAITS_TURN, LIMITED
+from django_leasequeue.worker import output
 from django_leasequeue.worker.log import (
     FAILED,
     WORDS,
@@ -126,14 +127,14 @@ class DrainProgress:
     def __init__(self, display: Display | None = None) -> None:
         self.counts: Counter[str] = Counter()
         self._lock = threading.Lock()
-        self._display = display or Display()
+        self._display, self._shows_counts = display or Display(), display is not None
 
     def add(self, word: str, number: int = 1) -> None:
         """Count runs that ended so."""
-        # The terminal may be gone; the worker goes on.
-        with self._lock, contextlib.suppress(OSError):
+        with self._lock:
             self.counts[word] += number
-            self._display.show(self.counts)
+            if self._shows_counts:
+                output.show(self._display.show, self.counts.copy())
 
     def tell(self, what: str, follows: str = "", **facts: Any) -> None:
         """Log a change of state, and what follows from it for the user who waits.
@@ -148,12 +149,11 @@ class DrainProgress:
                 and is_terminal(sys.stderr)
                 and not reaches_terminal(logging.INFO)
             ):
-                self._display.say(text)
+                output.show(self._display.say, text)
 
     def close(self, left: str = "") -> None:
         """Show the end. `left`: a sentence about the jobs that still wait, or ""."""
-        with contextlib.suppress(OSError):
-            self._display.close(self.counts, safe(left))
+        output.show(self._display.close, self.counts, safe(left))
 
     @property
     def failed(self) -> int:

@@ -38,6 +38,7 @@ from django_leasequeue.states import (
     Status,
 )
 from django_leasequeue.tasks import registry
+from django_leasequeue.worker import output
 from django_leasequeue.worker.child.claimer import Claims
 from django_leasequeue.worker.child.loop import Loop
 from django_leasequeue.worker.child.runs import HeldRuns
@@ -288,7 +289,11 @@ def run(job_id: int, using: str | None) -> str:
         job=job_id,
     )
     single = OneJobWorker(options)
-    single.run()
+    with output.deferred():
+        try:
+            single.run()
+        finally:
+            output.flush(single.stop.seconds_left(options.shutdown_timeout))
     return single.word
 
 

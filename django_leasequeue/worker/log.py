@@ -9,16 +9,18 @@ import inspect
 import logging
 import sys
 import unicodedata
-from collections.abc import Callable, MutableMapping
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from textwrap import indent
 from typing import Any
 
+from django_leasequeue import loggers
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.fields import read_json
 from django_leasequeue.jobs.causes import first_line
 from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.loggers import LogLine, PackageLogger
 from django_leasequeue.outcomes import (
     Cancelled,
     Failed,
@@ -161,28 +163,30 @@ _WORD_OF: dict[type[Outcome], str] = {
 WORDS = (*_WORD_OF.values(), LOST)
 
 
-class _SafeLogger(logging.LoggerAdapter[logging.Logger]):
-    """A logger whose handlers may fail: a line that can't be written must not cost a job.
+class _WorkerLogger(PackageLogger):
+    """The worker's logger, which neither waits for handlers nor raises their errors.
 
-    The handlers of `logging` don't raise; others, such as one that writes into a database, may
-    raise in the thread that logs.
+    It queues lines in the threads of jobs too, so that a hung handler keeps no job from running.
     """
 
-    def log(self, level: int, msg: object, *args: Any, **kwargs: Any) -> None:
-        """See Logger.log()."""
-        kwargs["stacklevel"] = kwargs.get("stacklevel", 1) + 1
-        try:
-            super().log(level, msg, *args, **kwargs)
-        except BaseException as error:
-            # A task's exception may be formatted here, whose code may raise even SystemExit.
-            with contextlib.suppress(BaseException):
-                print(f"A line of the log is lost: {error!r}", file=sys.stderr)
+    def write(self, line: LogLine) -> None:
+        if (enqueue := loggers.enqueue) is not None:
+            enqueue(line)
+        else:
+            try_write(line.write)
 
-    def process(
-        self, msg: Any, kwargs: MutableMapping[str, Any]
-    ) -> tuple[Any, MutableMapping[str, Any]]:
-        """Leave `extra` as it is given."""
-        return msg, kwargs
+
+def try_write(write: Callable[[], None]) -> None:
+    """Call a function that writes a line, and report its error on stderr instead of raising.
+
+    The handlers of `logging` don't raise, but others may, such as one that writes to a database.
+    """
+    try:
+        write()
+    except BaseException as error:
+        # A task's exception may be formatted here, whose code may raise even SystemExit.
+        with contextlib.suppress(BaseException):
+            print(f"A line of the log is lost: {error!r}", file=sys.stderr)
 
 
 # Control characters, formats such as turns of direction, halves of surrogate pairs, and the
@@ -194,7 +198,9 @@ _NUMBERS = (int, float)
 _LEVELS: dict[type, int] = {Failed: logging.ERROR, RetryLater: logging.WARNING}
 # The loggers to which Django writes what jobs and receivers of signals raise.
 _DJANGOS = ("django.tasks", "django.dispatch")
-logger = _SafeLogger(logging.getLogger("django_leasequeue.worker"))
+# For stderr, if the project has no handler or its handlers hang.
+FORMATTER = logging.Formatter("%(asctime)s %(levelname)s [%(process)d] %(message)s")
+logger = _WorkerLogger("django_leasequeue.worker")
 
 
 def safe(text: object, encoding: str = "utf-8", *, lines: bool = False) -> str:
@@ -288,9 +294,7 @@ def configure(verbosity: int) -> Callable[[], None]:
     if package.hasHandlers():
         return undo.close
     handler = logging.StreamHandler()
-    handler.setFormatter(
-        logging.Formatter("%(asctime)s %(levelname)s [%(process)d] %(message)s")
-    )
+    handler.setFormatter(FORMATTER)
     package.addHandler(handler)
     undo.callback(package.removeHandler, handler)
     undo.callback(package.setLevel, package.level)

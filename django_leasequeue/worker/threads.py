@@ -1,7 +1,6 @@
 """Threads of a worker: how they are stopped, by signals and otherwise, and how they are woken."""
 
 import contextlib
-import logging
 import os
 import random
 import signal
@@ -14,20 +13,27 @@ from math import inf
 from queue import Empty, SimpleQueue
 from typing import Any, NoReturn
 
-from django_leasequeue import clock
+from django_leasequeue import clock, loggers
 from django_leasequeue.conf import conf
+from django_leasequeue.worker import output
 from django_leasequeue.worker.log import logger
 
 # --- Kinds of threads
 
 
-def untraced() -> AbstractContextManager[None]:
-    """Return a block for the worker's own statements, of which no spans are made."""
+@contextmanager
+def untraced() -> Iterator[None]:
+    """Return a block for the worker's own statements.
+
+    No spans are made of them, and the log thread writes whatever they log.
+    """
+    no_spans: AbstractContextManager[None] = contextlib.nullcontext()
     # With --reload, threads start even if the settings can't be loaded.
     with contextlib.suppress(Exception):
         if conf.tracing:
-            return conf.tracer.suppressed()
-    return contextlib.nullcontext()
+            no_spans = conf.tracer.suppressed()
+    with no_spans, loggers.worker_thread():
+        yield
 
 
 def call_untraced(target: Callable[..., None], *args: Any) -> None:
@@ -94,18 +100,31 @@ def _guarded(target: Callable[..., None], *args: Any) -> None:
                 threading.current_thread().name,
                 exc_info=True,
             )
-            logging.shutdown()
         finally:
-            os._exit(EXIT_CODE)
+            exit_worker(EXIT_CODE)
+
+
+def exit_worker(status: int) -> NoReturn:
+    """End a worker's process though threads still run, after a bounded wait for its output."""
+    try:
+        output.finish()
+        output.call_briefly(_flush_streams)
+        output.shut_down_logging()
+    finally:
+        os._exit(status)
 
 
 def exit_now(status: int) -> NoReturn:
-    """End the process at once, though threads still run; only its output is flushed."""
+    """End a forked process at once; only stdout and stderr are flushed."""
+    _flush_streams()
+    os._exit(status)
+
+
+def _flush_streams() -> None:
     for stream in (sys.stdout, sys.stderr):
         # It may be missing or closed, or its reader gone.
         with contextlib.suppress(Exception):
             stream.flush()
-    os._exit(status)
 
 
 # --- Signals
@@ -220,6 +239,10 @@ class Stop:
                 return self.since + seconds
             case Level.AT_ONCE:
                 return self._at_once_since
+
+    def seconds_left(self, seconds: float) -> float:
+        """Return how much of the shutdown timeout `seconds` is left; all of it before a stop."""
+        return min(self.ends_at(seconds) - clock.now(), seconds)
 
     @property
     def asked(self) -> bool:

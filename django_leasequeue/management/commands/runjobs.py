@@ -33,7 +33,7 @@ from django_leasequeue.management.arguments import (
 )
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
-from django_leasequeue.worker import log, threads
+from django_leasequeue.worker import log, output, threads
 from django_leasequeue.worker.child.runs import TooManyThreads
 from django_leasequeue.worker.database import (
     IN_TRANSACTION,
@@ -179,7 +179,7 @@ class Command(StrictCommand):
             arguments["verbosity"] = max(arguments["verbosity"], 1) - 1
         undo = log.configure(arguments["verbosity"])
         try:
-            with untraced():
+            with output.deferred(), untraced():
                 self._handle(arguments)
         finally:
             if not getattr(self, "_called_from_command_line", False):
@@ -207,6 +207,8 @@ class Command(StrictCommand):
         except TooManyThreads as error:
             raise CommandError(f"{error} Give --threads a smaller number.") from error
         finally:
+            # The last lines of the log come before the summary.
+            output.flush(worker.stop.seconds_left(options.shutdown_timeout))
             can_tell = options.drain and worker.database_answers
             progress.close(
                 _as_told(describe_remaining, options, "") if can_tell else ""
@@ -230,6 +232,7 @@ class Command(StrictCommand):
             left = single.run()
         except (Error, JobNotRunnable) as error:
             raise CommandError(safe(error, lines=True), returncode=2) from error
+        output.flush(single.stop.seconds_left(options.shutdown_timeout))
         succeeded = single.word == log.SUCCEEDED
         left = left or not single.database_answers
         self._leave_behind(left, 0 if succeeded else 1)
@@ -237,9 +240,10 @@ class Command(StrictCommand):
             raise CommandError(f"Job {options.job}: {single.word}.", returncode=1)
 
     def _leave_behind(self, left: int, code: int) -> None:
-        """Exit at once if jobs or callbacks still run: their threads would hold up the end."""
-        if left and getattr(self, "_called_from_command_line", False):
-            threads.exit_now(code)
+        """Exit at once if jobs, callbacks or log handlers still run and would delay the exit."""
+        is_command_line = getattr(self, "_called_from_command_line", False)
+        if is_command_line and (left or not output.flush(0)):
+            threads.exit_worker(code)
 
 
 def _worker_class(

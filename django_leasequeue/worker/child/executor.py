@@ -22,6 +22,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Outcome, Released
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.worker import output
 from django_leasequeue.worker.child.background import RunCounter
 from django_leasequeue.worker.child.claimer import HORIZON, PATIENCE, ClaimAhead
 from django_leasequeue.worker.child.runs import (
@@ -342,6 +343,7 @@ class Executor:
         assert run.line is not None
         self._leases.started(run.job, run.line)
         log_start(run.job)
+        output.catch_up()
 
     def _ended(self, run: Run, outcome: Outcome) -> None:
         """Have the outcome of a run stored, unless its job was given back meanwhile."""

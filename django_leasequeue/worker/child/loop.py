@@ -12,6 +12,7 @@ from django_leasequeue import clock
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.claim import Claim
 from django_leasequeue.signals import worker_started, worker_stopped
+from django_leasequeue.worker import output
 from django_leasequeue.worker.child.background import GroupChecker, Pruner
 from django_leasequeue.worker.child.claimer import Claimer, Claims
 from django_leasequeue.worker.child.executor import Executor
@@ -93,7 +94,9 @@ class Loop:
             with untraced():
                 left = self._work()
         finally:
-            if is_worker:
+            if is_worker and worker_stopped.receivers:
+                # A receiver may flush an exporter, which needs the last spans and lines by then.
+                output.flush(_EXPORT)
                 send_about_worker(worker_stopped, self._worker, using)
         if left and conf.tracing:
             # The process will skip its exit handlers, in which the SDK exports its last spans.

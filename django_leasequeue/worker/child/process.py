@@ -11,7 +11,6 @@ imported in the functions.
 
 import gc
 import importlib
-import logging
 import signal
 import sys
 import traceback
@@ -23,7 +22,7 @@ from uuid import UUID
 
 from django.utils.autoreload import iter_all_python_module_files
 
-from django_leasequeue.worker import log
+from django_leasequeue.worker import log, output
 from django_leasequeue.worker.child.runs import HeldRuns, KilledRun, TooManyThreads
 from django_leasequeue.worker.messages import (
     PipeToSupervisor,
@@ -38,7 +37,7 @@ from django_leasequeue.worker.threads import (
     Stop,
     Wakeup,
     essential_thread,
-    exit_now,
+    exit_worker,
 )
 
 _SIGTERM = "the child got SIGTERM"
@@ -78,18 +77,17 @@ def work(bootstrap: Bootstrap, failure: BaseException | None, early: list[int]) 
             failure,
             exc_info=failure,
         )
-    try:
-        left = _work(options, reports, stop, wakeup, bootstrap)
-    except TooManyThreads as error:
-        log.logger.error("%s Give --threads a smaller number.", error)
-        logging.shutdown()
-        exit_now(1)
-    reports.leaving()
-    if left:
-        # Threads whose task does not return would be in the way of an orderly end, and so
-        # would the one in which asgiref awaits an `async def` callback.
-        logging.shutdown()
-        exit_now(0)
+    with output.deferred():
+        try:
+            left = _work(options, reports, stop, wakeup, bootstrap)
+        except TooManyThreads as error:
+            log.logger.error("%s Give --threads a smaller number.", error)
+            exit_worker(1)
+        reports.leaving()
+        if left or not output.flush(stop.seconds_left(options.shutdown_timeout)):
+            # Threads whose task or handler does not return would be in the way of an orderly
+            # end, and so would the one in which asgiref awaits an `async def` callback.
+            exit_worker(0)
 
 
 def _reports(bootstrap: Bootstrap, options: WorkerOptions) -> PipeToSupervisor:
