@@ -249,7 +249,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         """
         listed, batch = prepare_batch(specs)
         rows = self._rows()
-        if len(batch) == 1 and listed[0].after is None and is_plain(rows, batch[0]):
+        if len(batch) == 1 and listed[0].after is None and is_plain(batch[0]):
             del listed  # less for the garbage collector to walk
             with db.saying_what_to_migrate(rows):
                 new = jobs.dispatch.dispatch_series(rows, batch[0])

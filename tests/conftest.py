@@ -5,12 +5,10 @@ import os
 import shutil
 import signal
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 from django.conf import settings
 
-from django_leasequeue.db import prepared
 from django_leasequeue.worker import database
 from tests import token_guard
 from tests.helpers import announcement as open_announcement
@@ -84,16 +82,6 @@ def no_limits_left():
     """Lift the limits that parts of a worker leave on the session of the test's thread."""
     yield
     database.lift_time_limit("default")
-
-
-@pytest.fixture(autouse=True, scope="session")
-def no_statement_is_slow():
-    """Keep a busy machine from adding statements to those that a test counts.
-
-    See db.prepared, which has plans made anew.
-    """
-    with patch.object(prepared, "_SLOW", float("inf")):
-        yield
 
 
 @pytest.fixture

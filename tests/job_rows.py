@@ -205,6 +205,23 @@ def statements(using="default"):
         yield seen
 
 
+def prepend_statement(execute, sql, params, many, context):
+    """Execute a statement after another one in the same text, as django-pgtrigger does."""
+    status = context["connection"].connection.info.transaction_status
+    if status.name == "INERROR":
+        return execute(sql, params, many, context)
+    sql = f"SELECT SET_CONFIG('shop.user', %s, TRUE); {sql}"
+    result = execute(sql, ["7", *(params or ())], many, context)
+    while context["cursor"].nextset():
+        pass
+    return result
+
+
+def append_comment(execute, sql, params, many, context):
+    """Execute a statement with a trailing comment, as sqlcommenter does."""
+    return execute(f"{sql} /*controller='order'*/", params, many, context)
+
+
 def deadlock(using="default"):
     """Return the error by which this database tells a deadlock's victim, or a locked file."""
     return _trouble(using, 1213, "DeadlockDetected", "database is locked")

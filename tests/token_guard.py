@@ -20,7 +20,9 @@ TABLE, STEPS = "leasequeue_job", "leasequeue_step"
 VARIABLE = "LEASEQUEUE_TEST_GUARD"
 # What a worker process prints before it ends; no test may overlook it.
 ALARM = "A write without the token:"
-_WRITES = re.compile(rf'^\s*(UPDATE|DELETE FROM)\s+["`]?{TABLE}\b', re.IGNORECASE)
+_WRITES = re.compile(
+    rf'^\s*(UPDATE|DELETE|DELETE FROM)\s+["`]?{TABLE}\b', re.IGNORECASE
+)
 _STEP_WRITES = re.compile(
     rf'^\s*(UPDATE|DELETE|INSERT)\b[^(]*["`]?{STEPS}\b', re.IGNORECASE
 )

@@ -37,8 +37,8 @@ from django_leasequeue.db.errors import (
 )
 from django_leasequeue.db.inserts import (
     bulk_insert_returns_ids,
+    can_update_in_order,
     first_inserted_id,
-    has_init_receivers,
     insert_columns,
     insert_from,
     insert_row,

@@ -9,7 +9,6 @@ import json
 import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -19,17 +18,12 @@ from django.db.models.base import ModelState
 from django.db.models.signals import post_init, pre_init
 
 from django_leasequeue.db.locks import force_index
-from django_leasequeue.db.prepared import (
-    backend_pid_column,
-    note_backend_pid,
-    preparing_cursor,
-)
 from django_leasequeue.db.transactions import is_read_committed
 
 # Parameters of one statement: PostgreSQL's protocol counts them in 16 bits. For MySQL the
 # driver puts them into the text. SQLite is asked.
 _PARAMETERS = {"postgresql": 65_535, "mysql": sys.maxsize}
-# Rows from which PostgreSQL's pipeline mode pays, and MySQL's JSON_TABLE.
+# Rows from which MySQL's JSON_TABLE is faster than VALUES.
 _MANY_ROWS = 100
 # The longest text for JSON_TABLE. Longer ones could exceed a packet, since they are escaped twice,
 # or the server's sort buffer.
@@ -71,17 +65,12 @@ def insert_row(
         values.append(text)
         params += own
     sql = f"{common.start} VALUES ({', '.join(values)}{common.defaults})"
-    if not connection.features.can_return_columns_from_insert:
-        with connection.cursor() as cursor:
+    with connection.cursor() as cursor:
+        if not connection.features.can_return_columns_from_insert:
             cursor.execute(sql, params)
             return cursor.lastrowid
-    with preparing_cursor(connection) as cursor:
-        sql += returning(connection, rows.model) + backend_pid_column(connection)
-        cursor.execute(sql, params)
-        # The last one, if there are more: see told_ids().
-        pk, *told = cursor.fetchall()[-1]
-    note_backend_pid(connection, told)
-    return pk
+        cursor.execute(sql + returning(connection, rows.model), params)
+        return told_ids(cursor, 1)[0]
 
 
 def insert_rows(
@@ -112,13 +101,8 @@ def insert_columns(
     rows: models.QuerySet[Any],
     new: Mapping[str, list[Any]],
     texts: Collection[str],
-    meanwhile: Callable[[], None] | None = None,
 ) -> list[int] | None:
-    """Do as insert_rows(), given for each field its value in every row.
-
-    `meanwhile`: work that must not use the database. It is called once, if possible while the
-    server is inserting.
-    """
+    """Do as insert_rows(), given for each field its value in every row."""
     connection = transaction.get_connection(rows.db)
     common = shape(connection, rows.model, tuple(sorted(new)))
     [total] = set(map(len, new.values()))
@@ -133,34 +117,12 @@ def insert_columns(
         for sql, params, count in _statements(connection, common, columns):
             returns_ids = _can_return_ids(connection, count)
             ending = returning(connection, rows.model) if returns_ids else ""
-            overlaps = meanwhile is not None and count >= _MANY_ROWS
-            with _pipeline(connection) if overlaps else nullcontext():
-                cursor.execute(sql + ending, params)
-                if meanwhile is not None:
-                    meanwhile()
-                    meanwhile = None
+            cursor.execute(sql + ending, params)
             if returns_ids:
                 ids += told_ids(cursor, count)
             elif count == 1:
                 ids.append(cursor.lastrowid)
     return ids if len(ids) == total else None
-
-
-@contextmanager
-def _pipeline(connection: Any) -> Iterator[None]:
-    """Have statements return once they are sent; their rows and errors come at the block's end.
-
-    Only psycopg 3 can do that, with libpq 14 or later. Other drivers wait as usual, and so does a
-    connection with execute wrappers: they expect the answer, and some send two statements in one
-    text, which a pipeline refuses. A task's connection always has a wrapper. That matters, since
-    psycopg would replace a JobTimeout in a pipeline with its own error.
-    """
-    pipeline = getattr(connection.Database, "Pipeline", None)
-    if pipeline is None or connection.execute_wrappers or not pipeline.is_supported():
-        yield
-        return
-    with connection.wrap_database_errors, connection.connection.pipeline():
-        yield
 
 
 def _can_return_ids(connection: Any, count: int) -> bool:
@@ -455,17 +417,27 @@ def first_inserted_id(rows: QuerySet[Any]) -> int:
 
 
 def reserve_ids(rows: QuerySet[Any], count: int) -> list[int] | None:
-    """Take ids from the sequence, ascending; None where only an INSERT can take them."""
+    """Take ascending ids from the table's sequence (PostgreSQL only).
+
+    Returns None if the role may not use the sequence. An INSERT needs no such privilege, so many
+    roles lack it.
+    """
     connection = transaction.get_connection(rows.db)
-    if connection.vendor != "postgresql":
-        return None
     meta = rows.model._meta
+    names = [connection.ops.quote_name(meta.db_table), meta.pk.column]
+    sequence = "PG_GET_SERIAL_SEQUENCE(%s, %s)"
     with connection.cursor() as cursor:
         cursor.execute(
-            "SELECT NEXTVAL(PG_GET_SERIAL_SEQUENCE(%s, %s)) FROM GENERATE_SERIES(1, %s)",
-            [connection.ops.quote_name(meta.db_table), meta.pk.column, count],
+            f"SELECT NEXTVAL({sequence}) FROM GENERATE_SERIES(1, %s)"
+            f" WHERE HAS_SEQUENCE_PRIVILEGE({sequence}, 'USAGE, UPDATE')",
+            [*names, count, *names],
         )
-        return sorted(number for (number,) in cursor.fetchall())
+        return sorted(number for (number,) in cursor.fetchall()) or None
+
+
+def can_update_in_order(rows: QuerySet[Any]) -> bool:
+    """Whether the database has UPDATE ... ORDER BY, which update_in_order() needs."""
+    return transaction.get_connection(rows.db).vendor == "mysql"
 
 
 def update_in_order(
@@ -552,7 +524,7 @@ def loaded(rows: QuerySet[Any], values: dict[str, Any]) -> Any:
 def _all_loaded(rows: QuerySet[Any], each: list[dict[str, Any]]) -> list[Any]:
     model: Any = rows.model
     alias = rows.db
-    if has_init_receivers(model):
+    if _has_init_receivers(model):
         names = [field.attname for field in model._meta.concrete_fields]
         return [
             model.from_db(alias, names, [values.get(name, DEFERRED) for name in names])
@@ -568,7 +540,7 @@ def _all_loaded(rows: QuerySet[Any], each: list[dict[str, Any]]) -> list[Any]:
     return instances
 
 
-def has_init_receivers(model: type[Model]) -> bool:
+def _has_init_receivers(model: type[Model]) -> bool:
     """Whether a receiver of a signal has to be told that an instance is made."""
     # Mostly there is none for any model. This is asked for each row of many.
     if not (pre_init.receivers or post_init.receivers):

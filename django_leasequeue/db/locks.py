@@ -250,8 +250,13 @@ def force_index(rows: models.QuerySet[Any], index: str = "PRIMARY") -> Iterator[
     if connection.vendor != "mysql":
         yield
         return
-    with connection.execute_wrapper(partial(_force_index, rows, index)):
+    wrapper = partial(_force_index, rows, index)
+    # As the first wrapper, so that it rewrites Django's own text, and the project's see the result.
+    connection.execute_wrappers.insert(0, wrapper)
+    try:
         yield
+    finally:
+        connection.execute_wrappers.remove(wrapper)
 
 
 def _force_index(

@@ -100,7 +100,6 @@ ALL_LANES, ALL_LANES_OF_QUEUES = (
     for sql in (_LANES.format(heads=_ALL_HEADS), _LANES.format(heads=_HEADS_OF_QUEUES))
 )
 
-# Once a session prepares it, a parameter for columns of two types needs one of its own.
 _START = """
     status = 'running',
     processing_token = %(token)s,

@@ -20,6 +20,7 @@ They are written as SQL, by the same names in `postgresql`, `mysql` and `sqlite`
 import contextlib
 import json
 import random
+import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
@@ -29,14 +30,14 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db import DatabaseError, Error, OperationalError, transaction
-from django.db.models import CharField, Model, QuerySet
+from django.db.models import Model, QuerySet
 
 from django_leasequeue import clock
 from django_leasequeue.db import mysql, postgresql, sqlite
 from django_leasequeue.db.errors import is_lock_wait, is_transient
 from django_leasequeue.db.inserts import loaded
 from django_leasequeue.db.locks import write_transaction
-from django_leasequeue.db.prepared import fetch, preparing_cursor
+from django_leasequeue.db.prepared import fetch
 from django_leasequeue.db.timestamps import read_time, stored_time
 from django_leasequeue.db.transactions import is_read_committed
 from django_leasequeue.states import LIMITED
@@ -53,6 +54,7 @@ MOST_TEXT = 32 * 2**20
 _READS, _MOST_ROWS = 5, 500
 # From so many jobs on, SQLite gets the statements for many.
 _MANY = 50
+_PLACEHOLDER = re.compile(r"%\((\w+)\)s")
 
 
 class Lane(NamedTuple):
@@ -131,9 +133,9 @@ def find_holder(
     model: Any = rows.model
     columns, fields = _whole_row(model, rows.db)
     sql = _text("LOCK_HOLDER" if locking else "FIND_HOLDER", rows)
-    with preparing_cursor(connection) as cursor:
-        sql = sql.replace("{columns}", columns)
-        cursor.execute(sql, {"queue": queue, "dedup_id": dedup_id})
+    sql = sql.replace("{columns}", columns)
+    with connection.cursor() as cursor:
+        cursor.execute(*_bind(rows, sql, {"queue": queue, "dedup_id": dedup_id}))
         row = cursor.fetchone()
     if row is None:
         return None
@@ -163,14 +165,7 @@ def _whole_row(
         (column.target.attname, column, steps.get(place, ([],))[0])
         for place, (column, *_) in enumerate(compiler.select)
     ]
-    columns = [sql for _, (sql, _), _ in compiler.select]
-    if compiler.connection.vendor == "postgresql":
-        # Prepared, it would fail once a migration has altered the length of a column.
-        columns = [
-            f"{sql}::text" if isinstance(column.target, CharField) else sql
-            for sql, (column, *_) in zip(columns, compiler.select, strict=True)
-        ]
-    return ", ".join(columns), fields
+    return ", ".join(sql for _, (sql, _), _ in compiler.select), fields
 
 
 def count_skipped(rows: QuerySet[Any], pk: int, seconds: float) -> bool:
@@ -183,9 +178,9 @@ def count_skipped(rows: QuerySet[Any], pk: int, seconds: float) -> bool:
     deadline = clock.now() + seconds
     pause = 0.001
     while True:
-        with preparing_cursor(connection) as cursor, _unhurried(connection):
+        with _without_busy_timeout(connection), connection.cursor() as cursor:
             try:
-                cursor.execute(_text("COUNT_SKIPPED", rows), {"id": pk})
+                cursor.execute(*_bind(rows, _text("COUNT_SKIPPED", rows), {"id": pk}))
                 done = cursor.rowcount > 0
             except Error as error:
                 if not (
@@ -202,19 +197,19 @@ def count_skipped(rows: QuerySet[Any], pk: int, seconds: float) -> bool:
 
 
 @contextlib.contextmanager
-def _unhurried(connection: Any) -> Iterator[None]:
+def _without_busy_timeout(connection: Any) -> Iterator[None]:
     """Have SQLite raise at once when its file is locked, instead of waiting."""
     if connection.vendor != "sqlite":
         yield
         return
-    # Past Django's cursors, by which a worker would take it for a change of the task's session.
-    driver = connection.connection
-    (usual,) = driver.execute("PRAGMA busy_timeout").fetchone()
-    driver.execute("PRAGMA busy_timeout = 0")
-    try:
-        yield
-    finally:
-        driver.execute(f"PRAGMA busy_timeout = {usual}")
+    with connection.cursor() as cursor:
+        cursor.execute("PRAGMA busy_timeout")
+        (usual,) = cursor.fetchone()
+        try:
+            cursor.execute("PRAGMA busy_timeout = 0")
+            yield
+        finally:
+            cursor.execute(f"PRAGMA busy_timeout = {usual}")
 
 
 def which_have_rows(*found: QuerySet[Any]) -> list[bool]:
@@ -243,14 +238,14 @@ def lanes_and_lines(
 ) -> tuple[list[Lane], float | None]:
     """Return lanes(), and the seconds until a waiting line is to advance; None if all are empty."""
     connection = transaction.get_connection(rows.db)
-    name, values = "LANES", None
+    name, values = "LANES", {}
     if queues:
         name, values = "LANES_OF_QUEUES", {"queues": _listed(queues, connection)}
-    heads = fetch(connection, _text(name, rows), values)
+    heads = fetch(connection, *_bind(rows, _text(name, rows), values))
     [(blocked, line_due_in)] = [row[1:3] for row in heads if row[0] is None]
     # Jobs that wait in lines have a larger value, so they cost no second statement.
     if blocked is not None and blocked <= LIMITED:
-        heads = fetch(connection, _text(f"ALL_{name}", rows), values)
+        heads = fetch(connection, *_bind(rows, _text(f"ALL_{name}", rows), values))
     found = [
         Lane(
             queue,
@@ -367,7 +362,7 @@ def _start(
         "now": stored_time(admitted[0].claimed_at, connection),
     }
     with connection.cursor() as cursor:
-        cursor.execute(_text("START_LOCKED", rows), values)
+        cursor.execute(*_bind(rows, _text("START_LOCKED", rows), values))
         if cursor.rowcount != len(admitted):
             raise DatabaseError("Rows that were locked have changed.")
 
@@ -404,7 +399,7 @@ def _fetch_claimed(
             # Raw SQL can put bytes into any column, which JSON can't hold. Nothing was claimed.
             if "BLOB" not in str(error):
                 raise
-    return fetch(connection, _text(name, rows), values)
+    return fetch(connection, *_bind(rows, _text(name, rows), values))
 
 
 class _RowsChanged(Exception):
@@ -536,7 +531,7 @@ def _times_in_order(successes: Mapping[int, Success], ids: list[int]) -> dict[st
 
 def _ids_of(rows: QuerySet[Any], sql: str, values: Mapping[str, Any]) -> list[int]:
     with transaction.get_connection(rows.db).cursor() as cursor:
-        cursor.execute(sql, values)
+        cursor.execute(*_bind(rows, sql, values))
         return [pk for (pk,) in cursor.fetchall()]
 
 
@@ -557,6 +552,25 @@ def _written(vendor: str, name: str, table: str, skips: bool) -> str:
     """Return a statement for this table, and for a server that may know no SKIP LOCKED."""
     text = getattr(_TEXTS[vendor], name).replace("leasequeue_job", table).strip()
     return text if skips else text.replace(" SKIP LOCKED", "")
+
+
+def _bind(
+    rows: QuerySet[Any], sql: str, values: Mapping[str, Any]
+) -> tuple[str, Sequence[Any] | Mapping[str, Any] | None]:
+    """Return the arguments of cursor.execute() for a statement with named placeholders.
+
+    On PostgreSQL the parameters become positional, as the ORM's are. Execute wrappers such as
+    django-pgtrigger's prepend a statement with a positional one, and psycopg can't mix both kinds.
+    """
+    if transaction.get_connection(rows.db).vendor != "postgresql":
+        return sql, values or None
+    sql, names = _positional(sql)
+    return sql, [values[name] for name in names]
+
+
+@lru_cache
+def _positional(sql: str) -> tuple[str, list[str]]:
+    return _PLACEHOLDER.sub("%s", sql), _PLACEHOLDER.findall(sql)
 
 
 def _listed(values: Sequence[str], connection: Any) -> Any:

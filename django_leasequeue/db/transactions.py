@@ -5,12 +5,12 @@
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
 from django.conf import settings
-from django.db import connections, models, transaction
+from django.db import Error, connections, models, transaction
 
 from django_leasequeue.db.errors import in_transaction
 from django_leasequeue.db.timestamps import DatabaseNow
@@ -178,7 +178,7 @@ def open_transaction(connection: Any) -> bool:
     """Whether the server has a transaction open on this connection, an aborted one included.
 
     By whatever means it was begun, such as a raw BEGIN. Costs up to two statements where
-    the driver can't tell. Raises the driver's error if the connection is lost.
+    the driver can't tell. Raises a database error if the connection is lost.
     """
     driver = connection.connection
     if driver is None:
@@ -187,13 +187,13 @@ def open_transaction(connection: Any) -> bool:
         return int(driver.info.transaction_status) in _POSTGRES_OPEN
     if connection.vendor == "sqlite":
         return driver.in_transaction
-    return _open_on_mysql(driver, connection.Database.Error)
+    return _open_on_mysql(connection)
 
 
-def _open_on_mysql(driver: Any, driver_error: Any) -> bool:
+def _open_on_mysql(connection: Any) -> bool:
     try:
-        with closing(driver.cursor()) as cursor:
-            if not driver.get_autocommit():
+        with connection.cursor() as cursor:
+            if not connection.connection.get_autocommit():
                 # A savepoint would begin a transaction here. The isolation level is
                 # that of the next one, if there ever is one.
                 cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
@@ -201,7 +201,7 @@ def _open_on_mysql(driver: Any, driver_error: Any) -> bool:
             cursor.execute("SAVEPOINT leasequeue_open")
             cursor.execute("RELEASE SAVEPOINT leasequeue_open")
             return True
-    except driver_error as error:
+    except Error as error:
         number = error.args[0] if error.args else None
         if number not in (_MYSQL_IN_PROGRESS, _MYSQL_NO_SAVEPOINT):
             raise
@@ -216,10 +216,9 @@ def tells_open_transaction(connection: Any) -> bool:
 # --- How long a statement waits for a lock
 #
 # PostgreSQL waits for ever unless told otherwise, so a session that never commits would hold up
-# others for good. Telling it costs no statement of its own: what is set inside a statement
-# in autocommit mode ends with it, and in a transaction that the caller has open, the setting is
-# sent along with the savepoint and its release. MySQL and MariaDB wait for
-# innodb_lock_wait_timeout (50 s unless set), SQLite for the connection's timeout (5 s unless set).
+# others for good. In autocommit mode the timeout costs no extra statement: it is set inside the
+# statement that may wait, and ends with it. MySQL and MariaDB wait for innodb_lock_wait_timeout
+# (50 s unless set), SQLite for the connection's timeout (5 s unless set).
 
 # A shorter lock_timeout that the project has set stays as it is.
 _SET_TIMEOUT = """
@@ -237,61 +236,23 @@ def bounded_transaction(using: str, seconds: float) -> Iterator[None]:
     it is a savepoint, after which the bound is what it was.
     """
     connection = transaction.get_connection(using)
-    if connection.vendor != "postgresql":
-        with transaction.atomic(using=using):
+    is_savepoint = in_transaction(connection)
+    with transaction.atomic(using=using):
+        if connection.vendor != "postgresql":
             yield
-    elif in_transaction(connection):
-        bound = _BoundWithSavepoint(seconds)
-        with connection.execute_wrapper(bound), transaction.atomic(using=using):
-            yield
-    else:
-        with transaction.atomic(using=using), connection.cursor() as cursor:
-            cursor.execute(f"SELECT {_set_timeout(seconds)}")
-            yield
-
-
-class _BoundWithSavepoint:
-    """Sets the bound in one go with the first savepoint, and resets it with its release.
-
-    A rollback to the savepoint resets it by itself.
-    """
-
-    def __init__(self, seconds: float) -> None:
-        self.seconds = seconds
-        self.release: str | None = None
-        self.former = ""
-
-    def __call__(
-        self,
-        execute: Callable[..., Any],
-        sql: str,
-        params: Any,
-        many: bool,
-        context: Any,
-    ) -> Any:
-        if self.release is None and sql.startswith("SAVEPOINT "):
-            self.release = f"RELEASE {sql}"
-            bound = _set_timeout(self.seconds)
-            bound = f"SELECT CURRENT_SETTING('lock_timeout'), {bound}"
-            done = _both(execute, sql, bound, context)
-            self.former = context["cursor"].fetchone()[0]
-            return done
-        if sql == self.release:
-            former = f"SET LOCAL lock_timeout = '{self.former}'"
-            return _both(execute, sql, former, context)
-        return execute(sql, params, many, context)
-
-
-def _both(execute: Callable[..., Any], first: str, second: str, context: Any) -> Any:
-    """Send two statements in one go, as the driver does with a text without parameters."""
-    if getattr(context["connection"].connection, "prepare_threshold", 0) == 0:
-        # Either psycopg prepares every text, which then must be a single statement, or it is
-        # psycopg2, which gives no second result.
-        execute(first, None, False, context)
-        return execute(second, None, False, context)
-    done = execute(f"{first}; {second}", None, False, context)
-    context["cursor"].nextset()
-    return done
+            return
+        with connection.cursor() as cursor:
+            cursor.execute(
+                f"SELECT CURRENT_SETTING('lock_timeout'), {_set_timeout(seconds)}"
+            )
+            previous = cursor.fetchone()[0]
+        yield
+        # A commit or a rollback restores the setting, but the release of a savepoint does not.
+        if is_savepoint and not connection.needs_rollback:
+            with connection.cursor() as cursor:
+                cursor.execute(
+                    "SELECT SET_CONFIG('lock_timeout', %s, TRUE)", [previous]
+                )
 
 
 def waiting_at_most(rows: models.QuerySet[Any], seconds: float) -> models.QuerySet[Any]:

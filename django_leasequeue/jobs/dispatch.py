@@ -160,12 +160,11 @@ def dispatch_many(
     return _store_many(rows, wanted)
 
 
-def is_plain(rows: QuerySet[Any], series: Series) -> bool:
+def is_plain(series: Series) -> bool:
     """Whether dispatch_series() can store these jobs: several that need only their rows."""
     first = series.first
     needs_more = first.dedup or first.sqlite_problem or not first.is_one_row
-    is_watched = _is_observed() or db.has_init_receivers(rows.model)
-    return len(series.args) > 1 and not (needs_more or is_watched)
+    return len(series.args) > 1 and not (needs_more or _is_observed())
 
 
 def dispatch_series(rows: QuerySet[Any], series: Series) -> list[Any]:

@@ -11,7 +11,7 @@ from operator import add
 from typing import Any
 from uuid import uuid4
 
-from django.db import IntegrityError
+from django.db import IntegrityError, transaction
 from django.db.models import F, QuerySet
 
 from django_leasequeue import db
@@ -66,7 +66,12 @@ def insert_many(rows: QuerySet[Any], wanted: list[PreparedJob]) -> list[Any]:
         if ordered == keyed or not db.has_row_locks(rows):
             return _insert_in_chunks(rows, wanted)
         new = list(map(partial(_columns, _new_nonce()), wanted))
-        if (ids := db.reserve_ids(rows, len(new))) is not None:
+        if db.can_update_in_order(rows):
+            _insert_then_give_ids(rows, wanted, new, [new[place] for place in ordered])
+        else:
+            ids = db.reserve_ids(rows, len(new)) or _reserve_by_insert(
+                rows, wanted, new
+            )
             for columns, pk in zip(new, ids, strict=True):
                 columns["id"] = pk
             unkeyed = sorted(set(range(len(new))).difference(keyed))
@@ -76,17 +81,11 @@ def insert_many(rows: QuerySet[Any], wanted: list[PreparedJob]) -> list[Any]:
                 [wanted[place] for place in order],
                 [new[place] for place in order],
             )
-        else:
-            _insert_then_give_ids(rows, wanted, new, [new[place] for place in ordered])
     return [_job(rows, *pair) for pair in zip(wanted, new, strict=True)]
 
 
 def insert_series(rows: QuerySet[Any], series: Series) -> list[Any]:
-    """Insert the jobs of a series, all or none, and return them with their ids.
-
-    The instances are made before their ids are known, so the model must have no receiver of
-    pre_init or post_init: see dispatch.is_plain().
-    """
+    """Insert the jobs of a series, all or none, and return them with their ids."""
     shared = _columns(_new_nonce(), series.first)
     sizes = list(map(add, map(len, series.args), map(len, series.kwargs)))
     jobs: list[Any] = []
@@ -103,17 +102,10 @@ def _insert_alike(
     """Insert jobs that have the same `columns`, and each its own `texts`; return them."""
     count, mark = len(texts["args"]), _mark(rows)
     shared = columns | mark
-    jobs: list[Any] = []
-
-    def make_jobs() -> None:
-        own = {name: serialization.load_each(texts[name]) for name in texts}
-        jobs.extend(db.inserted_alike(rows, shared, own))
-
     new = {name: [value] * count for name, value in shared.items()} | texts
-    told = db.insert_columns(rows, new, TEXTS, meanwhile=make_jobs)
-    for job, pk in zip(jobs, told or _marked_ids(rows, mark, count), strict=True):
-        job.id = pk
-    return jobs
+    ids = db.insert_columns(rows, new, TEXTS) or _marked_ids(rows, mark, count)
+    own = {name: serialization.load_each(texts[name]) for name in texts}
+    return db.inserted_alike(rows, shared, own | {"id": ids})
 
 
 def _insert_in_chunks(rows: QuerySet[Any], wanted: list[PreparedJob]) -> list[Any]:
@@ -131,6 +123,20 @@ def _insert_in_order(
 ) -> None:
     for start, end in _chunks([one.size for one in wanted]):
         _insert_chunk(rows, new[start:end])
+
+
+def _reserve_by_insert(
+    rows: QuerySet[Any], wanted: list[PreparedJob], new: list[dict[str, Any]]
+) -> list[int]:
+    """Return unused ids for these jobs, by inserting them without dedup ids and rolling back.
+
+    For a role that may not call NEXTVAL(). A sequence never gives out an id again after a rollback.
+    """
+    drafts = [columns | {"dedup_id": None} for columns in new]
+    with transaction.atomic(using=rows.db):
+        _insert_in_order(rows, wanted, drafts)
+        transaction.set_rollback(True, using=rows.db)
+    return [draft["id"] for draft in drafts]
 
 
 def _insert_then_give_ids(

@@ -482,7 +482,11 @@ def test_statements_of_the_common_cases():
     assert sent(one) == ["SELECT", "INSERT"]
     assert sent(one) == ["SELECT", "UPDATE"]
     with transaction.atomic():
-        assert sent(lambda: one("j")) == ["SELECT", "SAVEPOINT", "INSERT", "RELEASE"]
+        # PostgreSQL's lock timeout is set before the insert, and restored after it.
+        insert = (
+            ["SELECT", "INSERT", "SELECT"] if DATABASE == "postgres" else ["INSERT"]
+        )
+        assert sent(lambda: one("j")) == ["SELECT", "SAVEPOINT", *insert, "RELEASE"]
         Job.objects.filter(dedup_id="k").update(
             status="succeeded", finished_at="2026-01-01T00:00Z", dedup_hold="removed"
         )

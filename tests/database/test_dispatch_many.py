@@ -7,13 +7,10 @@ import pytest
 from django.db import (
     DatabaseError,
     IntegrityError,
-    OperationalError,
     connection,
-    connections,
     transaction,
 )
 from django.db.models.signals import post_init
-from django.test.utils import CaptureQueriesContext
 
 from django_leasequeue import Dedup, JobSpec, db
 from django_leasequeue.db import DatabaseNow
@@ -22,12 +19,10 @@ from django_leasequeue.exceptions import DedupConflict
 from django_leasequeue.jobs import insert
 from django_leasequeue.models.job import Dependency, Expiry, GroupWait, Job
 from django_leasequeue.outcomes import Succeeded
-from tests.callers import caller
 from tests.factories import JobFactory
-from tests.helpers import failing, in_thread, paused
+from tests.helpers import failing
 from tests.job_rows import (
     claim,
-    connected_with,
     connection_lost,
     deadlock,
     ending_after,
@@ -301,95 +296,17 @@ def test_an_error_while_the_instances_are_made_stores_nothing(monkeypatch):
     assert not Job.objects.exists()
 
 
-@pytest.fixture
-def pipeline(monkeypatch):
-    if not hasattr(connection.Database, "Pipeline"):
-        pytest.skip("psycopg 3 has pipelines")
-    # Jobs that other tests ran in this thread have left some.
-    monkeypatch.setattr(connections["default"], "execute_wrappers", [])
-
-
-needs_pipeline = pytest.mark.usefixtures("pipeline")
-
-
-def execute(sql, *params):
-    with connection.cursor() as cursor:
-        cursor.execute(sql, params)
-
-
-@needs_pipeline
-@pytest.mark.django_db(transaction=True)
-def test_the_instances_are_made_before_the_server_answers():
-    with caller() as blocker, paused(db, "inserted_alike", after=True) as made:
-        blocker.begin()
-        blocker.do(execute, "LOCK TABLE leasequeue_job")
-        with in_thread(lambda: many(long_series())) as dispatcher:
-            made.wait()
-            made.resume()
-            blocker.rollback()
-    assert in_order(dispatcher.result())
-
-
-@needs_pipeline
-def test_a_wrapper_may_put_a_statement_before_a_long_series():
-    """As django-pghistory does."""
-    counts = []
-
-    def prefix(execute, sql, params, many, context):
-        if sql.startswith("INSERT"):
-            sql = f"SET LOCAL shop.user_id = 7; {sql}"
-        done = execute(sql, params, many, context)
-        if "INSERT" in sql:
-            context["cursor"].nextset()
-            counts.append(context["cursor"].rowcount)
-        return done
-
-    with connection.execute_wrapper(prefix):
-        assert in_order(many(long_series()))
-    assert counts == [100]
-
-
-@needs_pipeline
-@pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("block", [contextlib.nullcontext, transaction.atomic])
-def test_a_long_series_that_the_server_refuses_raises_djangos_error(block):
-    """The connection, and the caller's transaction, can be used afterwards."""
+@pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL's sequence")
+def test_series_behind_the_sequence_names_the_fix_and_keeps_the_transaction():
     kept = JobFactory()
-    sequence = "pg_get_serial_sequence('leasequeue_job', 'id')"
-    execute(f"SELECT setval({sequence}, %s, false)", kept.pk)
-    with block():
-        with pytest.raises(IntegrityError) as caught:
-            many(long_series())
-        assert "sqlsequencereset" in caught.value.__notes__[0]
-        assert set(table()) == {kept.pk}
-        assert in_order(many(long_series()))
-
-
-@needs_pipeline
-@pytest.mark.django_db(transaction=True)
-def test_a_connection_that_is_cut_under_a_long_series_raises_djangos_error(monkeypatch):
-    def cut(*args):
-        pid = connection.connection.info.backend_pid
-        with caller() as other:
-            other.do(execute, "SELECT pg_terminate_backend(%s, 60000)", pid)
-        return []
-
-    monkeypatch.setattr(db, "inserted_alike", cut)
-    with pytest.raises(OperationalError):
+    with connection.cursor() as cursor:
+        sequence = "pg_get_serial_sequence('leasequeue_job', 'id')"
+        cursor.execute(f"SELECT setval({sequence}, %s, false)", [kept.pk])
+    with pytest.raises(IntegrityError) as caught:
         many(long_series())
-    assert not Job.objects.exists()
-
-
-@needs_pipeline
-@pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("binding", [False, True])
-def test_a_long_series_is_among_the_queries_that_django_logs(binding):
-    with connected_with(server_side_binding=binding):
-        with CaptureQueriesContext(connection) as logged:
-            answers = many(long_series())
-        [sql] = [one["sql"] for one in logged if one["sql"].startswith("INSERT")]
-    assert "FROM UNNEST" in sql
-    assert in_order(answers)
+    assert "sqlsequencereset" in caught.value.__notes__[0]
+    assert set(table()) == {kept.pk}
+    assert in_order(many(long_series()))
 
 
 # --- All or nothing

@@ -1,0 +1,168 @@
+"""On the project's connections, every statement goes through Django's ordinary cursor."""
+
+import contextlib
+import os
+from unittest import mock
+
+import pytest
+from django.db import connection, connections, transaction
+
+from django_leasequeue import db
+from django_leasequeue.db.transactions import open_transaction
+from django_leasequeue.models import Job
+from tests import tour
+from tests.job_rows import (
+    append_comment,
+    connected_with,
+    prepend_statement,
+    statements,
+)
+from tests.tasks import add
+
+pytestmark = pytest.mark.django_db(transaction=True)
+on_postgres = pytest.mark.skipif(
+    connection.vendor != "postgresql", reason="an option or a feature of PostgreSQL"
+)
+
+
+@pytest.fixture(autouse=True)
+def tasks_of_the_tour(settings):
+    settings.LEASEQUEUE = {"TASK_MODULES": ["tests.tour"]}
+
+
+def query(sql, params=None):
+    with connection.cursor() as cursor:
+        cursor.execute(sql, params)
+        return cursor.fetchall() if cursor.description else None
+
+
+@contextlib.contextmanager
+def driver_statements():
+    """Yield the list of the statements that reach the driver, however they are sent."""
+    seen = []
+    if connection.vendor == "sqlite":
+        connection.connection.set_trace_callback(seen.append)
+        yield seen
+        connection.close()
+        # Django commits through the driver. The trace also shows virtual tables' statements.
+        seen[:] = [sql for sql in seen if not sql.startswith(("COMMIT", "--"))]
+        return
+    is_postgres = connection.vendor == "postgresql"
+    driver = connection.Database
+    base = driver.Cursor if is_postgres else driver.cursors.BaseCursor
+    execute, usual = base.execute, type(connection.connection.cursor())
+
+    def record(cursor, sql, *args, **kwargs):
+        assert type(cursor) is usual
+        assert not (is_postgres and cursor.connection.pgconn.pipeline_status)
+        seen.append(sql)
+        return execute(cursor, sql, *args, **kwargs)
+
+    with mock.patch.object(base, "execute", record):
+        yield seen
+
+
+def test_wrapper_sees_every_statement_that_reaches_the_driver(admin_client):
+    connection.ensure_connection()
+    with driver_statements() as sent, statements() as seen:
+        tour.dispatch_jobs("first")
+        Job.objects.all().cancel()
+        assert not open_transaction(connection)
+        with transaction.atomic():
+            tour.dispatch_jobs("second")
+        Job.objects.all().cancel()
+        Job.objects.all().remove()
+        tour.use_the_admin(admin_client)
+    if connection.vendor == "sqlite":  # its trace has the values filled in
+        sent, seen = ([sql.split()[0] for sql in each] for each in (sent, seen))
+    assert sent == seen
+
+
+def test_driver_gets_the_configured_cursor_without_wrappers():
+    """A tracer that instruments the driver must see, and time, each INSERT."""
+    connection.ensure_connection()
+    with (
+        mock.patch.object(connections["default"], "execute_wrappers", []),
+        driver_statements() as sent,
+    ):
+        for _ in range(3):
+            add.dispatch(1, 2)
+        Job.objects.dispatch_many(add.spec(number, 0) for number in range(100))
+    assert sum(sql.startswith("INSERT") for sql in sent) == 4
+
+
+@on_postgres
+def test_wrapper_may_prepend_a_statement(admin_client):
+    with connection.execute_wrapper(prepend_statement):
+        tour.take(admin_client)
+
+
+def test_wrapper_may_append_a_comment(admin_client):
+    with connection.execute_wrapper(append_comment):
+        tour.take(admin_client)
+
+
+@on_postgres
+@pytest.mark.parametrize("wrapper", [prepend_statement, append_comment])
+def test_lock_timeout_is_set_and_restored_under_a_wrapper(wrapper):
+    with connection.execute_wrapper(wrapper), transaction.atomic():
+        with db.bounded_transaction("default", 3):
+            assert query("SHOW lock_timeout") == [("3s",)]
+        assert query("SHOW lock_timeout") == [("0",)]
+
+
+@on_postgres
+@pytest.mark.parametrize("threshold", [None, 0])
+def test_server_side_binding(admin_client, threshold):
+    with connected_with(server_side_binding=True, prepare_threshold=threshold):
+        tour.take(admin_client)
+
+
+@on_postgres
+@pytest.mark.parametrize(
+    ("options", "prepared"),
+    [
+        ({}, []),
+        ({"prepare_threshold": 5}, []),
+        ({"server_side_binding": True}, []),
+        (
+            {"server_side_binding": True, "prepare_threshold": 5},
+            ["INSERT", "SELECT", "UPDATE"],
+        ),
+    ],
+)
+def test_only_djangos_options_prepare_dispatches(options, prepared):
+    with connected_with(**options):
+        for number in range(10):
+            add.using(dedup=str(number)).dispatch(1, 2)
+            add.using(dedup="0").dispatch(1, 2)
+        found = query("SELECT statement FROM pg_prepared_statements")
+    assert sorted({sql.split()[0] for (sql,) in found}) == prepared
+
+
+@pytest.fixture
+def table_role():
+    """Connect as a role with privileges on the tables, but none on their sequences."""
+    role = f"tables_only_{os.urandom(4).hex()}"
+    query(f"CREATE ROLE {role}")
+    query(
+        f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {role}"
+    )
+    with connected_with(assume_role=role):
+        yield
+    query(f"DROP OWNED BY {role}")
+    query(f"DROP ROLE {role}")
+
+
+@on_postgres
+def test_role_with_privileges_on_the_tables_alone(admin_client, table_role):
+    assert db.reserve_ids(Job.objects.all(), 1) is None
+    tour.take(admin_client)
+
+
+@on_postgres
+def test_ids_come_from_the_sequence_if_the_role_may_use_it():
+    """That saves inserting the batch twice."""
+    with statements() as sent:
+        Job.objects.dispatch_many(add.using(dedup=key).spec(1, 2) for key in "ba")
+    assert sum(sql.startswith("INSERT") for sql in sent) == 1

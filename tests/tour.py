@@ -1,0 +1,126 @@
+"""Use each feature once on the caller's connection, and check the results.
+
+Tests take this tour under execute wrappers, connection options and other Django apps.
+"""
+
+import io
+
+from django.core.management import call_command
+from django.db import transaction
+
+from django_leasequeue import Dedup, Rate, chain, every, task
+from django_leasequeue.models import Job, Queue, Schedule
+from django_leasequeue.testing import run_jobs
+from tests.admin.actions import fields
+
+ADMIN = "/admin/leasequeue"
+
+
+@task
+def double(number):
+    return 2 * number
+
+
+@task(takes_context=True)
+def double_in_a_step(context, number):
+    context.progress("50%")
+    return context.step("double", lambda: 2 * number)
+
+
+@task(atomic=True, timeout=20)
+def dispatch_atomically(number):
+    return double.using(dedup=f"atomic:{number}").dispatch(number).added
+
+
+@task(max_attempts=1)
+def fail():
+    raise ValueError("100% as asked")
+
+
+def dispatch_jobs(label):
+    """Dispatch in each way that has its own SQL; return the expected results by job id."""
+    jobs = [double.dispatch(number).job for number in range(3)]
+    keyed = double.using(dedup=label)
+    holder = keyed.dispatch(0).job
+    assert keyed.dispatch(0).job == holder
+    replacing = double.using(dedup=Dedup(label, replace=True))
+    assert replacing.dispatch(3).outcome == "replaced"
+    batches = [
+        [double.spec(number) for number in range(3)],
+        [double.using(dedup=f"{label}:{number}").spec(number) for number in (9, 10, 1)],
+        chain(double.using(group=label).spec(1), double.spec(2)),
+        [double.using(after_group=label).spec(3), double_in_a_step.spec(4)],
+        [double.using(concurrency=label, expires=3600).spec(5)],
+        [double.using(rate=Rate(label, 100, per=60)).spec(6)],
+    ]
+    for specs in batches:
+        added = [one.job for one in Job.objects.dispatch_many(specs)]
+        assert [job.pk for job in added] == sorted(job.pk for job in added)
+        jobs += added
+    return {job.pk: 2 * job.args[0] for job in jobs} | {holder.pk: 6}
+
+
+def dispatch_and_run():
+    expected = dispatch_jobs("autocommit")
+    with transaction.atomic():
+        expected |= dispatch_jobs("atomic")
+    expected[dispatch_atomically.dispatch(1).job.pk] = True
+    failing = fail.dispatch().job
+    run_jobs(raises=False)
+    stored = Job.objects.filter(pk__in=expected).values_list("pk", "result")
+    assert dict(stored) == expected
+    assert Job.objects.get(dedup_id="atomic").suppressed
+    failing.refresh_from_db()
+    assert failing.status == "failed"
+
+
+def change_jobs():
+    job = double.using(delay=600, dedup="later").dispatch(1).job
+    chosen = Job.objects.filter(pk=job.pk)
+    assert job.why()
+    with transaction.atomic():
+        assert job.pk in chosen.change(priority=5).changed
+    assert job.cancel()
+    job.retry()
+    chosen.run_now()
+    assert Queue.objects.pause("default")
+    assert run_jobs() == []
+    assert Queue.objects.resume("default")
+    run_jobs()
+    assert job.wait(timeout=5) == 2
+    chosen.remove()
+    assert not chosen.exists()
+
+
+def use_a_schedule():
+    Schedule.objects.put("tour", double, every(minutes=1), args=[1])
+    assert run_jobs(through=60, schedules=True)
+    assert Schedule.objects.remove("tour") == 1
+
+
+def run_commands():
+    for words in (["jobs", "stats"], ["jobs", "schedules"], ["prunejobs"]):
+        call_command(*words, stdout=io.StringIO())
+    output = io.StringIO()
+    call_command("jobs", "list", "--status", "failed", stdout=output)
+    assert "ValueError" in output.getvalue()
+
+
+def use_the_admin(client):
+    job = double.using(delay=600).dispatch(1).job
+    pages = ["job/dashboard/", "job/", "job/?q=double", f"job/{job.pk}/change/"]
+    for page in [*pages, "queue/", "schedule/", "worker/"]:
+        assert client.get(f"{ADMIN}/{page}").status_code == 200, page
+    url = f"{ADMIN}/job/{job.pk}/cancel/"
+    client.post(url, fields(client.get(url).text))
+    job.refresh_from_db()
+    assert job.status == "cancelled"
+
+
+def take(client):
+    """Take the whole tour. `client`: a test client that is logged in as a superuser."""
+    dispatch_and_run()
+    change_jobs()
+    use_a_schedule()
+    run_commands()
+    use_the_admin(client)
