@@ -107,6 +107,7 @@ PER_DATABASE = _files(
     "notify",
     "errors_outages",
     "prepared",
+    "project_connections",
     "settler",
     "scheduler",
     "idle_watch",

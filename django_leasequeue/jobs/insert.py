@@ -132,7 +132,7 @@ def _reserve_by_insert(
 
     For a role that may not call NEXTVAL(). A sequence never gives out an id again after a rollback.
     """
-    drafts = [columns | {"dedup_id": None} for columns in new]
+    drafts: list[dict[str, Any]] = [columns | {"dedup_id": None} for columns in new]
     with transaction.atomic(using=rows.db):
         _insert_in_order(rows, wanted, drafts)
         transaction.set_rollback(True, using=rows.db)

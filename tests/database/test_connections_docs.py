@@ -12,7 +12,7 @@ from tests import documents, tasks
 from tests.processes import ROOT
 
 TEXT = (ROOT / "docs/databases.md").read_text()
-SQLITE, POOL, ROUTER = documents.blocks("python", TEXT)
+SQLITE, POOL, PREPARED, ROUTER = documents.blocks("python", TEXT)
 ON_COMMIT = documents.blocks("python", (ROOT / "docs/transactions.md").read_text())[1]
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
@@ -74,3 +74,10 @@ def test_dispatch_on_commit(routed):
     found["sign_up_then_dispatch"]("ben")
     [job] = Job.objects.all()
     assert job.args == [User.objects.get().pk] and job._state.db == "other"
+
+
+def test_options_for_prepared_statements():
+    """test_project_connections.py shows that these options prepare dispatches."""
+    entry = {}
+    exec(PREPARED, {"DATABASES": {"default": entry}})
+    assert entry["OPTIONS"] == {"server_side_binding": True, "prepare_threshold": 5}

@@ -97,6 +97,7 @@ def test_wrapper_may_prepend_a_statement(admin_client):
         tour.take(admin_client)
 
 
+@pytest.mark.slow
 def test_wrapper_may_append_a_comment(admin_client):
     with connection.execute_wrapper(append_comment):
         tour.take(admin_client)
@@ -112,7 +113,7 @@ def test_lock_timeout_is_set_and_restored_under_a_wrapper(wrapper):
 
 
 @on_postgres
-@pytest.mark.parametrize("threshold", [None, 0])
+@pytest.mark.parametrize("threshold", [pytest.param(None, marks=pytest.mark.slow), 0])
 def test_server_side_binding(admin_client, threshold):
     with connected_with(server_side_binding=True, prepare_threshold=threshold):
         tour.take(admin_client)
