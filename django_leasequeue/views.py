@@ -11,7 +11,7 @@ from typing import Any
 
 from django.contrib.auth.decorators import login_not_required
 from django.core.exceptions import ImproperlyConfigured
-from django.db import Error, router
+from django.db import Error, connections, router, transaction
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.utils.crypto import constant_time_compare
 from django.utils.decorators import method_decorator
@@ -52,10 +52,19 @@ class MonitoringView(View):
                 "characters, for example from secrets.token_urlsafe(). Pass None to disable "
                 "token access."
             )
-        return super().as_view(**initkwargs)
+        view = super().as_view(**initkwargs)
+        # With ATOMIC_REQUESTS, an outage would raise before the view could answer with 503.
+        for alias in connections:
+            view = transaction.non_atomic_requests(using=alias)(view)
+        return view
 
     def dispatch(self, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
-        if not (self._has_token(request) or _may_see_jobs(request)):
+        try:
+            is_allowed = self._has_token(request) or _may_see_jobs(request)
+        except Error:
+            logger.exception("The user's session or permissions could not be read.")
+            return _unknown()
+        if not is_allowed:
             return JsonResponse({"status": "refused"}, status=HTTPStatus.FORBIDDEN)
         return super().dispatch(request, *args, **kwargs)
 
@@ -66,9 +75,7 @@ class MonitoringView(View):
             return self._respond(request, database)
         except Error:
             logger.exception("The database %r could not be asked.", database)
-            return JsonResponse(
-                {"status": "unknown"}, status=HTTPStatus.SERVICE_UNAVAILABLE
-            )
+            return _unknown()
 
     def _respond(self, request: HttpRequest, database: str) -> HttpResponse:
         answer, status = self.answer(database)
@@ -83,6 +90,10 @@ class MonitoringView(View):
             return False
         kind, _, token = request.headers.get("Authorization", "").partition(" ")
         return kind.lower() == "bearer" and constant_time_compare(token, self.token)
+
+
+def _unknown() -> JsonResponse:
+    return JsonResponse({"status": "unknown"}, status=HTTPStatus.SERVICE_UNAVAILABLE)
 
 
 def _may_see_jobs(request: HttpRequest) -> bool:

@@ -5,7 +5,7 @@ import json
 import pytest
 from django.contrib.auth.models import Permission
 from django.core.exceptions import ImproperlyConfigured
-from django.db import OperationalError
+from django.db import OperationalError, connections
 from django.urls import include, path
 
 from django_leasequeue import views
@@ -111,6 +111,25 @@ def test_a_database_that_can_not_be_asked(client, url, caplog):
     assert response.status_code == 503
     assert json.loads(response.content) == {"status": "unknown"}
     assert "could not be asked" in caplog.text
+
+
+@pytest.mark.parametrize("url", ["/probe/", "/numbers/"])
+def test_an_outage_with_atomic_requests(client, monkeypatch, url):
+    """Django would begin a transaction on each alias before it calls the view."""
+    for alias in ("default", "other"):
+        monkeypatch.setitem(connections.settings[alias], "ATOMIC_REQUESTS", True)
+    with (
+        failing(OperationalError("gone"), times=9),
+        failing(OperationalError("gone"), times=9, using="other"),
+    ):
+        response = client.get(url, headers=bearer(TOKEN))
+    assert (response.status_code, response.json()) == (503, {"status": "unknown"})
+
+
+def test_an_outage_while_the_session_is_read(admin_client):
+    with failing(OperationalError("gone"), times=9):
+        response = admin_client.get("/queue/health/")
+    assert (response.status_code, response.json()) == (503, {"status": "unknown"})
 
 
 def test_without_the_middleware_of_logins(rf):
