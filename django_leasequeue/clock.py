@@ -13,9 +13,10 @@ from django.utils.translation import ngettext
 
 # --- The clock for all waiting: it never steps, and it runs on while the machine sleeps
 
-# Linux: CLOCK_BOOTTIME counts suspend, CLOCK_MONOTONIC does not (clock_gettime(2)). A lease
-# goes on ending while a laptop sleeps, so a worker's idea of it must as well.
-_CLOCK_ID = getattr(time, "CLOCK_BOOTTIME", None)
+# A lease runs out while a laptop sleeps, but time.monotonic() stops then on Linux and macOS.
+# CLOCK_BOOTTIME keeps running on Linux. macOS lacks that clock, and its CLOCK_MONOTONIC_RAW keeps
+# running. Windows has neither, and needs neither.
+_CLOCK_ID = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC_RAW", None))
 
 
 def now() -> float:

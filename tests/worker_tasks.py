@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import fcntl
 import gc
 import multiprocessing
 import os
@@ -24,6 +23,8 @@ from tests.models import Effect
 @task
 def pass_gate(path, word):
     """Note a run in the file `path`, once no process holds the lock on `path`.gate."""
+    import fcntl  # tests.settings_windows removes this module
+
     with open(f"{path}.gate", "rb") as gate:
         fcntl.flock(gate, fcntl.LOCK_SH)
     _append(path, f"{os.getpid()} {word}")

@@ -4,6 +4,7 @@ import contextlib
 import os
 import random
 import signal
+import socket
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -129,10 +130,10 @@ def _flush_streams() -> None:
 
 # --- Signals
 
-# SIGHUP is what a terminal sends when it closes; Windows has none.
+# A terminal sends SIGHUP when it closes. Windows has SIGBREAK instead, for Ctrl-Break.
 STOPPING = tuple(
     getattr(signal, name)
-    for name in ("SIGTERM", "SIGINT", "SIGHUP")
+    for name in ("SIGTERM", "SIGINT", "SIGHUP", "SIGBREAK")
     if hasattr(signal, name)
 )
 
@@ -317,37 +318,34 @@ class Wakeup:
 
 
 class SelfPipe:
-    """Wakes a process that waits for pipes, by a pipe to itself.
+    """Wakes a thread that waits in a selector, by making `descriptor` readable.
 
     `wake()` may be called from any thread and from a signal handler. A byte written to
-    `waking` does the same.
+    `waking` does the same. The two ends are sockets, since Windows can't select on a pipe.
     """
 
     def __init__(self) -> None:
-        self.descriptor, self.waking = os.pipe()
-        for end in (self.descriptor, self.waking):
-            os.set_blocking(end, False)
-        self._closed = False
+        self._reader, self._writer = socket.socketpair()
+        for end in (self._reader, self._writer):
+            end.setblocking(False)
+        self.descriptor, self.waking = self._reader.fileno(), self._writer.fileno()
 
     def wake(self) -> None:
         """Make the descriptor readable."""
-        if self._closed:
-            return  # the process no longer waits
-        # A full pipe is readable already.
-        with contextlib.suppress(BlockingIOError):
-            os.write(self.waking, b"!")
+        # A full socket is readable already, and nothing waits for a closed one.
+        with contextlib.suppress(OSError):
+            self._writer.send(b"!")
 
     def clear(self) -> None:
         """Make the descriptor unreadable again, until the next call."""
         with contextlib.suppress(BlockingIOError):
-            while os.read(self.descriptor, 4096):
+            while self._reader.recv(4096):
                 pass
 
     def close(self) -> None:
         """Close both ends."""
-        self._closed = True
-        os.close(self.waking)
-        os.close(self.descriptor)
+        self._writer.close()
+        self._reader.close()
 
 
 class Pace:

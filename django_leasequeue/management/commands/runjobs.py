@@ -5,6 +5,7 @@ processes, or with --in-process and --job to a worker in this process.
 """
 
 import os
+import signal
 import sys
 from argparse import ArgumentParser
 from collections.abc import Callable
@@ -144,7 +145,7 @@ class Command(StrictCommand):
         parser.add_argument(
             "--in-process",
             action="store_true",
-            help="Run jobs in the current process, for debuggers and Windows.",
+            help="Run jobs in the current process, for debuggers. The default on Windows.",
         )
         add_database(parser)
 
@@ -246,6 +247,11 @@ class Command(StrictCommand):
             threads.exit_worker(code)
 
 
+def _can_supervise() -> bool:
+    """Return whether this system has the signals that a supervisor needs. Windows does not."""
+    return hasattr(signal, "SIGHUP") and hasattr(signal, "pthread_sigmask")
+
+
 def _worker_class(
     options: WorkerOptions, in_process: bool
 ) -> "type[InProcess | Supervisor]":
@@ -253,6 +259,12 @@ def _worker_class(
 
     Raises CommandError if children could not run the jobs that are meant.
     """
+    if not in_process and not _can_supervise():
+        logger.warning(
+            "This system can't supervise child processes, so jobs run in this process. Pass "
+            "--in-process to hide this notice."
+        )
+        in_process = True
     if in_process:
         from django_leasequeue.worker.in_process import InProcess
 
@@ -364,6 +376,8 @@ def worker_options(arguments: dict[str, Any]) -> WorkerOptions:
             f"--processes={arguments['processes']} starts child processes; --in-process has "
             "none."
         )
+    if not _can_supervise():
+        _refuse_child_options(arguments)
     if arguments["max_memory"] is not None:
         # Not at the top: Windows has not all that it imports.
         from django_leasequeue.worker.supervisor.children import tells_memory
@@ -397,6 +411,18 @@ def worker_options(arguments: dict[str, Any]) -> WorkerOptions:
         raise CommandError(str(error)) from error
     except ValueError as error:
         raise CommandError(f"--queues and --exclude: {error}") from error
+
+
+def _refuse_child_options(arguments: dict[str, Any]) -> None:
+    """Raise CommandError for an option that needs child processes."""
+    names = [name for name in ("reload", "max_jobs", "max_memory") if arguments[name]]
+    if (arguments["processes"] or 1) > 1:
+        names.append("processes")
+    if names:
+        raise CommandError(
+            f"{_flag(names[0])} needs child processes, which this system can't supervise. "
+            "Leave it out, and jobs run as with --in-process."
+        )
 
 
 def _flag(name: str) -> str:

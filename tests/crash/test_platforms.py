@@ -1,0 +1,80 @@
+"""Workers on Windows and macOS, simulated by removing what these systems lack."""
+
+import signal
+from uuid import uuid4
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import connection
+
+from django_leasequeue.models import Job
+from django_leasequeue.states import Status
+from tests import tasks, worker_tasks
+from tests.helpers import DEADLINE, eventually
+from tests.job_rows import row
+from tests.notify_listeners import holders
+from tests.workers import SETTINGS, with_worker_tasks
+
+WINDOWS = {"DJANGO_SETTINGS_MODULE": "tests.settings_windows"}
+NOTICE = "so jobs run in this process. Pass --in-process"
+
+
+@pytest.fixture(autouse=True)
+def known():
+    with with_worker_tasks():
+        yield
+
+
+def wait_for_success(process, job):
+    eventually(lambda: not process.is_running or row(job)["status"] == Status.SUCCEEDED)
+    assert process.is_running, process.output
+
+
+@pytest.mark.parametrize(
+    "arguments", [[], pytest.param(["--in-process"], marks=pytest.mark.slow)]
+)
+def test_windows_runs_jobs_in_process(worker_process, arguments):
+    """A dispatch wakes the idle worker: no poll comes within the test."""
+    settings = {**SETTINGS, "POLL_INTERVAL": 10 * DEADLINE}
+    process = worker_process(*arguments, settings=settings, env=WINDOWS)
+    wait_for_success(process, tasks.add.dispatch(1, 2).job)
+    if connection.vendor == "postgresql":
+        eventually(holders)
+    wait_for_success(process, worker_tasks.add_soon.dispatch(1, 2).job)
+    process.send(signal.SIGINT)
+    assert process.wait() == 0
+    assert "Traceback" not in process.output
+    assert process.output.count(NOTICE) == (0 if arguments else 1)
+
+
+@pytest.mark.parametrize(
+    "option", ["--reload", "--max-jobs=5", "--max-memory=500", "--processes=2"]
+)
+def test_windows_refuses_options_for_child_processes(monkeypatch, option):
+    monkeypatch.delattr(signal, "SIGHUP")
+    flag = option.partition("=")[0]
+    with pytest.raises(CommandError, match=f"^{flag} needs child processes"):
+        call_command("runjobs", option, "--skip-checks")
+
+
+@pytest.mark.skipif("connection.vendor != 'sqlite'", reason="no database code differs")
+def test_macos_lease_runs_out_in_sleep(worker_process, tmp_path):
+    """The task learns of the lost lease at once, though no renewal is due within the test."""
+    slept, lease = tmp_path / "slept", 100 * DEADLINE
+    slept.touch()
+    words = tmp_path / "words"
+    words.touch()
+    job = worker_tasks.wait_until_lost.dispatch(str(words)).job
+    process = worker_process(
+        "--threads=1",
+        settings={**SETTINGS, "LEASE": lease},
+        env={"DJANGO_SETTINGS_MODULE": "tests.settings_macos", "SLEPT": str(slept)},
+    )
+    eventually(lambda: "started" in words.read_text())
+    children = process.children()
+    # While the machine sleeps, another worker takes the job over.
+    Job.objects.filter(pk=job.pk).update(processing_token=uuid4())
+    slept.write_text(str(lease))
+    eventually(lambda: "lost" in words.read_text())
+    wait_for_success(process, tasks.add.dispatch(1, 2).job)
+    assert process.children() == children

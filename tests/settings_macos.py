@@ -1,0 +1,33 @@
+"""The test project in a process from which everything is removed that macOS lacks.
+
+The file that $SLEPT names holds the seconds for which the machine has slept. As on macOS, they
+count for CLOCK_MONOTONIC_RAW but not for time.monotonic().
+"""
+
+import os
+import select
+import selectors
+import sys
+import time
+
+from tests.settings import *  # noqa: F403
+
+
+def clock_gettime(clock_id, real=time.clock_gettime):
+    if clock_id != time.CLOCK_MONOTONIC_RAW:
+        return real(clock_id)
+    with open(os.environ["SLEPT"]) as file:
+        return real(clock_id) + float(file.read() or 0)
+
+
+def hide_proc(event, arguments):
+    if event == "open" and str(arguments[0]).startswith("/proc/"):
+        raise FileNotFoundError(arguments[0])
+
+
+vars(os).pop("memfd_create", None)
+del os.pipe2, select.epoll, selectors.EpollSelector
+del time.CLOCK_BOOTTIME, time.pthread_getcpuclockid
+selectors.DefaultSelector = selectors.PollSelector
+time.clock_gettime = clock_gettime
+sys.addaudithook(hide_proc)
