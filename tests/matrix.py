@@ -108,6 +108,7 @@ PER_DATABASE = _files(
     "errors_outages",
     "prepared",
     "project_connections",
+    "without_migrations",
     "settler",
     "scheduler",
     "idle_watch",
@@ -251,6 +252,8 @@ def usual(database, *, is_matrix=False):
         parts["statements"] = ON_MYSQL
     if kind_of(database) != "mariadb":
         parts["kills"] = [*LOST_SERVERS]
+        if kind_of(database) == "postgres":
+            parts["kills"] += _files("crash", "platforms")
         if kind_of(database) == "postgres" or is_matrix:
             parts["kills"] += FULL_OR_READ_ONLY_SERVERS
     return parts

@@ -8,13 +8,13 @@ Tasks' connections are the project's own and are left alone.
 
 import contextlib
 import logging
-import os
 import random
 import socket
 import threading
 import weakref
 from typing import Any
 
+from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import (
     Error,
@@ -200,9 +200,10 @@ def _cut(connection: Any) -> None:
     """Shut the socket down under the thread that waits for it, which then gets an error."""
     # It may be about to be opened, or be closed by now.
     with contextlib.suppress(Exception):
-        descriptor = os.dup(connection.connection.fileno())
-        with socket.socket(fileno=descriptor) as line:
-            line.shutdown(socket.SHUT_RDWR)
+        descriptor = connection.connection.fileno()
+        # os.dup() refuses a socket on Windows. shutdown() ignores the family and the type.
+        with socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as duplicate:
+            duplicate.shutdown(socket.SHUT_RDWR)
 
 
 # --- Outages
@@ -294,13 +295,19 @@ IN_TRANSACTION = (
 def missing_migrations(database: str) -> list[str]:
     """Return the names of this app's migrations that the database lacks.
 
-    An empty list if the database does not answer: the worker then waits for it.
+    The list is empty if the database does not answer, since the worker then waits for it. It is
+    also empty for a test database that Django has created from the models, without migrations.
     """
     label = Job._meta.app_label
     connection = connections[database]
     try:
         with TimeLimit(database):
             executor = MigrationExecutor(connection)
+            applied = executor.loader.applied_migrations
+            if not any(app == label for app, _ in applied) and _has_all_columns(
+                connection
+            ):
+                return []
     except (InterfaceError, OperationalError) as error:
         logger.warning(
             "The database does not answer yet: %s", error, extra={"database": database}
@@ -312,6 +319,22 @@ def missing_migrations(database: str) -> list[str]:
     targets = [key for key in executor.loader.graph.leaf_nodes() if key[0] == label]
     plan = executor.migration_plan(targets)
     return [migration.name for migration, _ in plan if migration.app_label == label]
+
+
+def _has_all_columns(connection: Any) -> bool:
+    """Return whether the database has every table and column of this app's models."""
+    introspection = connection.introspection
+    with connection.cursor() as cursor:
+        tables = introspection.table_names(cursor)
+        for model in apps.get_app_config(Job._meta.app_label).get_models():
+            table = model._meta.db_table
+            if table not in tables:
+                return False
+            description = introspection.get_table_description(cursor, table)
+            expected = {field.column for field in model._meta.concrete_fields}
+            if not expected <= {column.name for column in description}:
+                return False
+    return True
 
 
 class DatabaseReach:

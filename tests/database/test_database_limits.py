@@ -1,8 +1,10 @@
 """The worker's own statements end, and what they need of a session can be left out."""
 
 import re
+import socket
 import threading
 from contextlib import nullcontext
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -71,6 +73,14 @@ def test_a_statement_that_does_not_end_is_cut_off():
                 return cursor.fetchone()[0] == 0
 
             eventually(ended)
+
+
+def test_a_statement_is_cut_off_where_sockets_are_not_files():
+    """On Windows, os.dup() refuses a socket."""
+    ours, servers = socket.socketpair()
+    with ours, servers, mock.patch("os.dup", side_effect=OSError):
+        database._cut(SimpleNamespace(connection=ours))
+        assert ours.recv(1, socket.MSG_DONTWAIT) == b""
 
 
 def test_in_a_callers_transaction_nothing_is_changed():
