@@ -26,7 +26,7 @@ _thread = _ThreadState()
 
 @contextmanager
 def worker_thread() -> Iterator[None]:
-    """Mark the current thread as one of the worker's own, which must not wait for handlers."""
+    """Return a block for the worker's own work, which must not wait for log handlers."""
     before, _thread.is_worker = _thread.is_worker, True
     try:
         yield

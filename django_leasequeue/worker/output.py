@@ -41,8 +41,11 @@ _MIN_FLUSH_SECONDS = 1.0
 _LAST_WORDS_SECONDS, _EXIT_STEP_SECONDS = 0.5, 1.0
 # A job waits this long for the log before it starts, but not for a call that is slow.
 _MAX_START_SECONDS, _SLOW_CALL_SECONDS = 0.5, 0.1
-# Waiting spans beyond which a job waits for the exporter, too.
-_MAX_SPAN_BACKLOG = 1000
+# Each such wait switches threads twice, which costs as much as an empty job. So only this many
+# jobs wait in each window of this many seconds.
+_MAX_WAITS, _WINDOW_SECONDS = 50, 0.1
+# Queued lines or spans beyond which every job waits.
+_MAX_BACKLOG = 200
 # Seconds between two warnings about dropped output.
 _DROPPED_INTERVAL = 60.0
 # Loggers of other packages that a statement, a commit, a signal or a warning reaches.
@@ -50,6 +53,7 @@ _FOREIGN_LOGGERS = (
     "django.db.backends",
     "django.db.backends.base",
     "django.dispatch",
+    "django.tasks",
     "psycopg",
     "py.warnings",
 )
@@ -75,7 +79,8 @@ class _Output:
         self.spans = CallQueue("leasequeue-spans", _close_connections)
         self._hung: set[CallQueue] = set()
         self._reported_drops = {self.lines: 0, self.spans: 0}
-        self._report_drops_at = 0.0
+        self._report_drops_at = self._window_ends_at = 0.0
+        self._waits = 0
         self.console = CallQueue("leasequeue-console", self._monitor)
 
     def put_line(self, line: LogLine) -> None:
@@ -91,6 +96,19 @@ class _Output:
             logging.getLogger(record.name).handle(record)
 
         self.lines.put(self._write, handle, important=record.levelno >= logging.WARNING)
+
+    def catch_up(self) -> None:
+        if self.lines and (len(self.lines) > _MAX_BACKLOG or self._may_wait()):
+            self.lines.wait(_MAX_START_SECONDS, _SLOW_CALL_SECONDS)
+        if len(self.spans) > _MAX_BACKLOG:
+            self.spans.wait(_MAX_START_SECONDS, _SLOW_CALL_SECONDS)
+
+    def _may_wait(self) -> bool:
+        # No lock: a miscount only adds or saves a wait.
+        if (now := clock.now()) >= self._window_ends_at:
+            self._window_ends_at, self._waits = now + _WINDOW_SECONDS, 0
+        self._waits += 1
+        return self._waits <= _MAX_WAITS
 
     def flush(self, seconds: float) -> bool:
         deadline = clock.now() + seconds
@@ -276,13 +294,11 @@ def _call_quietly(function: Callable[..., None], *args: Any) -> None:
 def catch_up() -> None:
     """Wait briefly for the queued output, before a job starts.
 
-    So the job's first line precedes those of its task and survives a crash, and quick jobs can't
-    outrun a working handler until lines are dropped.
+    So quick jobs can't outrun a working handler until lines are dropped. Up to 500 jobs a second,
+    a job's first line also precedes those of its task and survives a crash.
     """
     if (output := _active) is not None:
-        output.lines.wait(_MAX_START_SECONDS, _SLOW_CALL_SECONDS)
-        if len(output.spans) > _MAX_SPAN_BACKLOG:
-            output.spans.wait(_MAX_START_SECONDS, _SLOW_CALL_SECONDS)
+        output.catch_up()
 
 
 def flush(seconds: float) -> bool:

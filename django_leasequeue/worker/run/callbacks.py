@@ -21,11 +21,13 @@ from django_leasequeue import signals
 from django_leasequeue.hooks import Callback, EndedRun, load
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.settle import SettleResult, Verdict
+from django_leasequeue.loggers import worker_thread
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater, Succeeded
 from django_leasequeue.signals import job_settled
 from django_leasequeue.tasks import job_spec, serialization
 from django_leasequeue.tasks.options import Answers, TaskOptions
+from django_leasequeue.worker import output
 from django_leasequeue.worker.child.runs import KilledRun, Run
 from django_leasequeue.worker.log import (
     LOST,
@@ -61,6 +63,7 @@ def started(
     send(signals.job_started, job)
     if task is not None and task.adapter is not None:
         _send("task_started", job, partial(task.adapter.started, job, using))
+        output.catch_up()  # Django has logged the start, too.
 
 
 async def astarted(job: ClaimedJob, task: TaskOptions | None, using: str) -> None:
@@ -349,7 +352,7 @@ def send_about_worker(signal: Signal, worker: str, using: str) -> None:
     if not signal.has_listeners(Worker):
         return
     try:
-        with JobConnections(), ForkBarrier():
+        with JobConnections(), ForkBarrier(), worker_thread():
             answers = signal.send_robust(Worker, worker=worker, using=using)
         errors: list[BaseException] = [
             one for _, one in answers if isinstance(one, Exception)
@@ -372,8 +375,9 @@ def send_about_worker(signal: Signal, worker: str, using: str) -> None:
 def _send(name: str, job: ClaimedJob, call: Callable[[], Answers]) -> None:
     """Send a signal by `call()`, and log what its receivers raise."""
     try:
-        # A transaction that a receiver leaves open must not reach the job.
-        with JobConnections(), ForkBarrier():
+        # A transaction that a receiver leaves open must not reach the job. Django logs the
+        # signals of its tasks and the errors of receivers, which must not wait for a handler.
+        with JobConnections(), ForkBarrier(), worker_thread():
             answers = call()
     except BaseException as error:  # a receiver may raise even SystemExit
         _log_error(name, job, "a receiver, the last that was called", error)

@@ -351,20 +351,22 @@ class Heartbeat:
             here, gone = dict(self._here), set(self._gone)
         workers, now = self._rows(), db.DatabaseNow()
         if gone:
-            workers.filter(name__in=gone).delete()
+            _delete(workers.filter(name__in=gone))
             self._gone -= gone
         mine = workers.filter(name__in=here)
         # Rows are missing at the first beat, or after they were deleted by hand.
         if here and mine.update(last_seen_at=now) < len(here):
-            workers.filter(last_seen_at__lt=db.DatabaseNow(-_FORGOTTEN)).delete()
+            _delete(workers.filter(last_seen_at__lt=db.DatabaseNow(-_FORGOTTEN)))
             for name in here.keys() - set(mine.values_list("name", flat=True)):
                 described = self._described(name, *here[name])
-                workers.create(started_at=now, last_seen_at=now, **described)
+                # Not create(), which would call the project's post_save receivers.
+                row = Worker(started_at=now, last_seen_at=now, **described)
+                workers.bulk_create([row])
 
     def close(self) -> None:
         """Remove the rows; without a database they grow old and are removed later."""
         with contextlib.suppress(Error):
-            self._rows().filter(name__in={*self._here, *self._gone}).delete()
+            _delete(self._rows().filter(name__in={*self._here, *self._gone}))
 
     def _rows(self) -> models.QuerySet[Worker]:
         return Worker.objects.using(self._options.database)
@@ -388,6 +390,15 @@ class Heartbeat:
         }
 
 
+def _delete(workers: models.QuerySet[Worker]) -> None:
+    """Delete rows without signals, since renewals must not wait for the project's receivers."""
+    fields = Worker._meta.get_fields(include_hidden=True)
+    if any(field.is_relation for field in fields):
+        workers.delete()  # A model of the project refers to workers, and has an on_delete.
+    else:
+        workers._raw_delete(workers.db)
+
+
 def _own_version() -> str:
     try:
         return metadata.version("django-leasequeue")
@@ -398,5 +409,5 @@ def _own_version() -> str:
 def remove_worker(name: str, database: str) -> None:
     """Remove the row of a child whose supervisor has died, and so can't do it."""
     with contextlib.suppress(Error), TimeLimit(database):
-        Worker.objects.using(database).filter(name=name).delete()
+        _delete(Worker.objects.using(database).filter(name=name))
     lift_time_limit(database)

@@ -1,0 +1,98 @@
+"""Real workers whose log handler hangs, or whose stderr is a full pipe."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from django_leasequeue.models import Job
+from tests import tasks, worker_tasks
+from tests.helpers import DEADLINE, eventually, worker_environment
+from tests.processes import ROOT
+from tests.workers import statuses, with_worker_tasks
+
+pytestmark = pytest.mark.django_db(transaction=True)
+HUNG_LOG = {"DJANGO_SETTINGS_MODULE": "tests.settings_hung_log"}
+IN_PROCESS = pytest.param("--in-process", marks=pytest.mark.slow)
+
+
+@pytest.mark.parametrize("where", ["--processes=1", IN_PROCESS])
+def test_hung_handler_stops_neither_jobs_nor_the_exit(worker_process, where):
+    tasks.fail.dispatch("first")
+    process = worker_process(where, env=HUNG_LOG)
+    process.wait_for("A log handler has not returned")
+    process.wait_for("settings_hung_log.py")
+    tasks.fail.dispatch("second")
+    Job.objects.dispatch_many([tasks.add.spec(n, n) for n in range(50)])
+    eventually(lambda: statuses() == {"failed": 2, "succeeded": 50})
+    process.wait_for("failed after")
+    process.wait_for("second")
+    process.send(signal.SIGTERM)
+    assert process.wait() == 0
+    assert "is killed" not in process.output
+
+
+@pytest.mark.slow
+def test_supervisor_with_a_hung_handler_replaces_children(worker_process):
+    """The death of a child is an ERROR in the supervisor's own log."""
+    process = worker_process("--processes=1", env=HUNG_LOG)
+    process.wait_for("is ready")
+    os.kill(*process.children(), signal.SIGKILL)
+    process.wait_for("A log handler has not returned")
+    tasks.add.dispatch(1, 2)
+    eventually(lambda: statuses() == {"succeeded": 1})
+    os.kill(*process.children(), signal.SIGUSR1)
+    process.wait_for("was lost: killed by SIGUSR1")
+    process.send(signal.SIGTERM)
+    assert process.wait() == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("where", ["--processes=1", "--in-process"])
+def test_full_pipe_stops_neither_jobs_nor_the_exit(where):
+    unread, pipe = os.pipe()
+    os.set_blocking(pipe, False)
+    with contextlib.suppress(BlockingIOError):
+        while True:
+            os.write(pipe, b".")
+    os.set_blocking(pipe, True)
+    Job.objects.dispatch_many([tasks.add.spec(n, n) for n in range(20)])
+    process = subprocess.Popen(
+        [sys.executable, "-m", "django", "runjobs", where, "--shutdown-timeout=1"],
+        stdout=pipe,
+        stderr=pipe,
+        cwd=ROOT,
+        env={**worker_environment(), "PYTHONUNBUFFERED": ""},
+        start_new_session=True,
+    )
+    try:
+        eventually(lambda: statuses() == {"succeeded": 20})
+        process.terminate()
+        assert process.wait(DEADLINE) == 0
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+        os.close(unread)
+        os.close(pipe)
+
+
+@pytest.mark.slow
+def test_program_that_calls_run_job_exits_despite_a_hung_handler(worker_process):
+    job = tasks.fail.dispatch().job
+    code = f"from django_leasequeue import run_job; print('ended:', run_job({job.pk}))"
+    process = worker_process("-c", code, command="shell", env=HUNG_LOG)
+    assert process.wait() == 0
+    assert "ended: failed" in process.output
+
+
+@pytest.mark.slow
+def test_start_is_logged_before_a_job_kills_its_process(worker):
+    with with_worker_tasks():
+        job = worker_tasks.kill_own_process.dispatch().job
+    process = worker("--in-process")
+    assert process.wait() == -signal.SIGKILL
+    assert f"Job {job.pk} ({job.task}) starts" in process.output

@@ -1,0 +1,311 @@
+"""worker.output: a worker goes on while the project's logging or tracing blocks."""
+
+import contextlib
+import logging
+import threading
+from contextvars import ContextVar
+from unittest import mock
+
+import pytest
+from django.core.cache import caches
+from django.core.management import CommandError, call_command
+from django.db import connections
+from django.db.models import signals
+from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
+
+from django_leasequeue import run_job
+from django_leasequeue.models import Job, Worker
+from django_leasequeue.monitoring import tracing
+from django_leasequeue.signals import job_settled, job_started, worker_stopped
+from django_leasequeue.worker import call_queue, drain, output
+from django_leasequeue.worker.log import logger
+from tests import tasks
+from tests.helpers import DEADLINE, eventually, in_thread
+from tests.job_rows import temporary_task
+from tests.models import Effect
+from tests.workers import statuses
+
+pytestmark = pytest.mark.django_db(transaction=True)
+PACKAGE = logging.getLogger("django_leasequeue")
+
+
+class Blocker:
+    """A function that blocks each caller until release()."""
+
+    def __init__(self):
+        self._entered, self._released = threading.Event(), threading.Event()
+        self.release = self._released.set
+
+    def __call__(self, *args, **kwargs):
+        self._entered.set()
+        self._released.wait()
+        return True
+
+    def wait(self):
+        assert self._entered.wait(DEADLINE)
+
+
+@pytest.fixture
+def blocker():
+    made = Blocker()
+    yield made
+    made.release()
+
+
+@pytest.fixture(autouse=True)
+def _info_level(caplog):
+    caplog.set_level(logging.INFO, PACKAGE.name)
+
+
+@contextlib.contextmanager
+def handler(emit, name=PACKAGE.name):
+    made = logging.Handler()
+    made.emit = emit
+    logging.getLogger(name).addHandler(made)
+    try:
+        yield made
+    finally:
+        logging.getLogger(name).removeHandler(made)
+
+
+@contextlib.contextmanager
+def record_factory(change):
+    usual = logging.getLogRecordFactory()
+
+    def make(*args, **kwargs):
+        record = usual(*args, **kwargs)
+        change(record)
+        return record
+
+    logging.setLogRecordFactory(make)
+    try:
+        yield
+    finally:
+        logging.setLogRecordFactory(usual)
+
+
+@contextlib.contextmanager
+def connected(receiver, *some_signals):
+    with contextlib.ExitStack() as stack:
+        for signal in some_signals:
+            signal.connect(receiver)
+            stack.callback(signal.disconnect, receiver)
+        yield
+
+
+def run_drain():
+    with contextlib.suppress(CommandError):
+        call_command(
+            "runjobs", "--in-process", "--drain", "--threads=1", skip_checks=True
+        )
+
+
+def drain_while_blocked(blocker, expected):
+    """Assert that a drain stores these statuses while the blocker holds a thread."""
+    with in_thread(run_drain):
+        try:
+            blocker.wait()
+            eventually(lambda: statuses() == expected)
+        finally:
+            blocker.release()
+
+
+def dispatch_some():
+    """Dispatch a job of each kind that a worker logs differently; return their statuses."""
+    tasks.fail.dispatch()
+    tasks.record_effect_atomically.dispatch("x")
+    tasks.add.using(after=tasks.add.dispatch(1, 2).job).dispatch(3, 4)
+    # The claim cancels and logs this one.
+    expired = tasks.add.using(expires=60).dispatch(5, 6).job
+    Job.objects.filter(pk=expired.pk).update(expires_at=expired.created_at)
+    return {"failed": 1, "succeeded": 3, "cancelled": 1}
+
+
+@pytest.mark.parametrize(
+    "blocking",
+    [
+        handler,
+        record_factory,
+        lambda block: mock.patch.object(logger.logger, "filters", [block]),
+        # As Sentry does.
+        lambda block: mock.patch.object(logging.Logger, "callHandlers", block),
+        lambda block: mock.patch.object(drain.ProgressLines, "show", block),
+    ],
+    ids=["handler", "factory", "filter", "tracker", "progress"],
+)
+def test_jobs_end_while_output_blocks(blocking, blocker):
+    expected = dispatch_some()
+    with blocking(blocker):
+        drain_while_blocked(blocker, expected)
+
+
+def test_statements_of_the_worker_are_logged_without_waiting(blocker, settings, caplog):
+    def emit(record):
+        if record.threadName == "leasequeue-settler":
+            blocker()
+
+    expected = {"succeeded": 1}
+    tasks.add.dispatch(1, 2)
+    settings.DEBUG = True
+    caplog.set_level(logging.DEBUG, "django.db.backends")
+    with handler(lambda record: None, "django.db.backends") as added:
+        # A filter, since the test's own statements need the handler's lock.
+        added.addFilter(emit)
+        drain_while_blocked(blocker, expected)
+
+
+@pytest.mark.parametrize(
+    "signal", [job_started, job_settled], ids=["started", "settled"]
+)
+def test_errors_of_receivers_are_logged_without_waiting(signal, blocker):
+    """Django logs them itself, and by default mails them to the admins."""
+    calls = []
+
+    def fail(**kwargs):
+        calls.append(1)
+        raise ValueError
+
+    tasks.add.dispatch(1, 2)
+    tasks.add.dispatch(3, 4)
+    with (
+        connected(fail, signal),
+        handler(blocker, "django.dispatch"),
+        in_thread(run_drain),
+    ):
+        try:
+            blocker.wait()
+            eventually(lambda: len(calls) == 2 and statuses() == {"succeeded": 2})
+        finally:
+            blocker.release()
+
+
+def test_jobs_end_while_a_span_processor_blocks(blocker, settings, monkeypatch):
+    expected, ended, at_stop = dispatch_some(), [], []
+
+    class Exporter(SpanProcessor):
+        def on_end(self, span):
+            blocker()
+            ended.append(span)
+
+    settings.LEASEQUEUE = {"TRACING": True}
+    provider = TracerProvider(shutdown_on_exit=False)
+    provider.add_span_processor(Exporter())
+    monkeypatch.setattr(tracing, "_tracer", provider.get_tracer("test"))
+    monkeypatch.setattr(output, "_MIN_FLUSH_SECONDS", DEADLINE)
+    with connected(lambda **kwargs: at_stop.extend(ended), worker_stopped):
+        drain_while_blocked(blocker, expected)
+    assert len(at_stop) == 4
+
+
+def test_keeper_calls_no_receiver_of_model_signals():
+    senders = []
+    model_signals = signals.pre_save, signals.post_save, signals.post_delete
+    with temporary_task(lambda: Worker.objects.count(), name="count") as count:
+        count.dispatch()
+        with connected(lambda sender, **kwargs: senders.append(sender), *model_signals):
+            run_drain()
+    assert (senders, statuses()) == ([], {"succeeded": 1})
+    assert not Worker.objects.exists()
+
+
+def test_run_job_returns_after_its_lines_in_their_order(caplog, monkeypatch):
+    """Even if the handler lags behind."""
+    monkeypatch.setattr(output, "_MAX_START_SECONDS", DEADLINE)
+    monkeypatch.setattr(output, "_SLOW_CALL_SECONDS", DEADLINE)
+    lag = threading.Event().wait
+    with temporary_task(lambda: PACKAGE.info("in the task"), name="talk") as talk:
+        job = talk.dispatch().job
+        with mock.patch.object(logger.logger, "filters", [lambda _: not lag(0.02)]):
+            run_job(job.pk)
+    about_job = [one for one in caplog.records if not one.message.startswith("Worker")]
+    assert [one.message.partition(" after")[0] for one in about_job] == [
+        f"Job {job.pk} (talk) starts",
+        "in the task",
+        f"Job {job.pk} (talk) succeeded",
+    ]
+    assert about_job[0].threadName == about_job[1].threadName
+    assert "has stopped" in caplog.messages[-1]
+
+
+def test_record_factory_may_set_the_names_of_extra(caplog):
+    caplog.set_level(logging.DEBUG, PACKAGE.name)
+    names = dict.fromkeys(("job_id", "task", "queue", "worker", "change"), "-")
+    with record_factory(lambda record: vars(record).update(names)):
+        failed, cancelled = tasks.fail.dispatch().job, tasks.fail.dispatch().job
+        cancelled.cancel()
+        run_job(failed.pk)
+    lines = [(one.job_id, one.levelname) for one in caplog.records if one.job_id != "-"]
+    assert lines == [
+        (failed.pk, "DEBUG"),
+        (cancelled.pk, "DEBUG"),
+        (cancelled.pk, "INFO"),
+        (failed.pk, "INFO"),
+        (failed.pk, "ERROR"),
+    ]
+
+
+def test_handler_gets_the_callers_context_but_its_own_clients():
+    variable, seen = ContextVar("trace"), []
+
+    def emit(record):
+        Effect.objects.count()
+        seen.extend([variable.get(), caches["default"], connections["default"]])
+
+    variable.set("abc")
+    client = caches["default"]
+    with handler(emit), output.deferred():
+        logger.info("Job 7")
+        assert output.flush(DEADLINE)
+    assert seen[0] == "abc"
+    assert seen[1] is not client
+    eventually(lambda: seen[2].connection is None)
+
+
+def test_hung_handler_is_reported_and_loses_only_the_overflow(
+    blocker, capsys, caplog, monkeypatch
+):
+    monkeypatch.setattr(call_queue, "PERIOD", 0.01)
+    monkeypatch.setattr(call_queue, "MAX_CALLS", 5)
+    printed = []
+
+    def has_printed(text):
+        printed.append(capsys.readouterr().err)
+        return text in "".join(printed)
+
+    with handler(blocker), output.deferred():
+        try:
+            logger.info("first")
+            blocker.wait()
+            with mock.patch.object(output, "HUNG_SECONDS", 0.01):
+                eventually(lambda: has_printed("A log handler has not returned"))
+                for number in range(20):
+                    logger.info("info %s", number)
+                logger.error("Job %s failed", "\x1b[2J", exc_info=ValueError("refused"))
+                eventually(lambda: has_printed("ValueError: refused"))
+                assert not output.flush(100 * DEADLINE)
+        finally:
+            blocker.release()
+        assert output.flush(DEADLINE)
+    text = "".join(printed)
+    assert "test_output.py" in text and r"Job \x1b[2J failed" in text
+    assert "info 0" not in text
+    # The hang's own warning and "first" take two of the five places.
+    infos = [one for one in caplog.messages if one.startswith("info")]
+    assert infos == ["info 0", "info 1", "info 2"]
+    assert r"Job \x1b[2J failed" in caplog.messages
+    assert sum(getattr(one, "dropped", 0) for one in caplog.records) == 17
+
+
+def test_quick_jobs_do_not_outrun_a_working_handler(caplog, monkeypatch):
+    monkeypatch.setattr(output, "_MAX_WAITS", 0)
+    monkeypatch.setattr(output, "_MAX_BACKLOG", 5)
+    monkeypatch.setattr(output, "_MAX_START_SECONDS", DEADLINE)
+    monkeypatch.setattr(output, "_SLOW_CALL_SECONDS", DEADLINE)
+    monkeypatch.setattr(call_queue, "MAX_CALLS", 10)
+    lag = threading.Event().wait
+    with handler(lambda record: lag(0.001)), output.deferred():
+        for number in range(50):
+            logger.info("Job %s starts", number)
+            output.catch_up()
+        assert output.flush(DEADLINE)
+    assert caplog.messages == [f"Job {number} starts" for number in range(50)]

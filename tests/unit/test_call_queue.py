@@ -1,0 +1,72 @@
+"""worker.call_queue: calls made in order by another thread, with bounded memory and waits."""
+
+import threading
+from contextvars import ContextVar
+
+import pytest
+
+from django_leasequeue.worker import call_queue
+from django_leasequeue.worker.call_queue import CallQueue
+from tests.helpers import DEADLINE, eventually
+
+FOR_EVER = 100 * DEADLINE
+
+
+@pytest.fixture
+def queue():
+    made = CallQueue("test-calls", lambda: None)
+    yield made
+    made.close()
+
+
+@pytest.fixture
+def unblock(queue):
+    """Block the queue's thread until the returned function is called."""
+    blocked, released = threading.Event(), threading.Event()
+    queue.put(lambda: (blocked.set(), released.wait()))
+    assert blocked.wait(DEADLINE)
+    yield released.set
+    released.set()
+
+
+def test_calls_keep_their_order_and_context(queue, unblock):
+    variable, seen = ContextVar("number"), []
+    for number in range(100):
+        variable.set(number)
+        queue.put(lambda: seen.append(variable.get()))
+    assert seen == []
+    unblock()
+    assert queue.wait(DEADLINE, DEADLINE)
+    assert seen == list(range(100))
+
+
+def test_full_queue_drops_unimportant_calls_first(queue, unblock, monkeypatch):
+    monkeypatch.setattr(call_queue, "MAX_CALLS", 3)
+    seen = []
+    for number in range(10):
+        queue.put(seen.append, f"info {number}")
+    for number in range(10):
+        queue.put(seen.append, f"error {number}", important=True)
+    assert (len(queue), queue.dropped) == (6, 15)
+    unblock()
+    assert queue.wait(DEADLINE, DEADLINE)
+    assert seen == ["info 0", "info 1", "error 0", "error 1", "error 2"]
+
+
+@pytest.mark.parametrize("limits", [(0.01, FOR_EVER), (FOR_EVER, 0.05)])
+def test_wait_gives_up_at_either_limit(queue, unblock, limits):
+    assert not queue.wait(*limits)
+
+
+def test_waiting_for_a_hung_call_uses_no_memory(queue, unblock):
+    eventually(lambda: queue.busy_seconds > 0.01)
+    for _ in range(5):
+        assert not queue.wait(FOR_EVER, 0.01)
+    assert len(queue) == 1
+
+
+def test_call_does_not_wait_for_itself(queue):
+    answers = []
+    queue.put(lambda: answers.append(queue.wait(FOR_EVER, FOR_EVER)))
+    assert queue.wait(DEADLINE, DEADLINE)
+    assert answers == [True]

@@ -1,0 +1,71 @@
+"""loggers: records equal those of a plain logger, whichever thread writes them."""
+
+import asyncio
+import logging
+import re
+import threading
+import time
+
+import pytest
+
+from django_leasequeue import loggers
+from django_leasequeue.loggers import PackageLogger
+from tests.processes import ROOT
+
+NAME = "django_leasequeue.jobs"
+
+
+@pytest.fixture
+def queued(monkeypatch):
+    lines = []
+    monkeypatch.setattr(loggers, "enqueue", lines.append)
+    return lines
+
+
+def test_record_equals_that_of_a_plain_logger(caplog):
+    try:
+        raise ValueError("refused")
+    except ValueError:
+        for logger in (logging.getLogger(NAME), PackageLogger(NAME)):
+            logger.exception("Job %s", 7, extra={"job_id": 7}, stack_info=True)
+    times = {"created": 0, "msecs": 0, "relativeCreated": 0}
+    plain, ours = (vars(record) | times for record in caplog.records)
+    assert ours == plain
+
+
+def test_queued_line_keeps_its_time_thread_and_exception(queued, caplog):
+    async def fail():
+        try:
+            raise ValueError("refused")
+        except ValueError:
+            with loggers.worker_thread():
+                PackageLogger(NAME).exception("Job 7")
+
+    async def main():
+        await asyncio.create_task(fail(), name="job-7")
+
+    before = time.time_ns() / 1e9
+    thread = threading.Thread(target=lambda: asyncio.run(main()), name="settler")
+    thread.start()
+    thread.join()
+    after = time.time_ns() / 1e9
+    assert caplog.records == []
+    queued.pop().write()
+    [record] = caplog.records
+    assert before <= record.created <= after
+    assert (record.thread, record.threadName) == (thread.ident, "settler")
+    assert (record.funcName, record.taskName) == ("fail", "job-7")
+    assert record.exc_info[0] is ValueError
+
+
+def test_other_threads_write_at_once_beside_a_worker(queued, caplog):
+    PackageLogger(NAME).warning("Job 7")
+    assert (queued, caplog.messages) == ([], ["Job 7"])
+
+
+def test_only_package_loggers_get_extra():
+    """A plain logger raises KeyError if the project's record factory sets one of the names."""
+    for path in (ROOT / "django_leasequeue").rglob("*.py"):
+        text = path.read_text()
+        if re.search(r"^logger = logging\.getLogger", text, re.MULTILINE):
+            assert "extra=" not in text, path
