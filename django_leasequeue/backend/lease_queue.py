@@ -155,13 +155,7 @@ class LeaseQueueBackend(BaseTaskBackend):
         self, task: "Task[..., Any]", args: Iterable[Any], kwargs: dict[str, Any]
     ) -> results.JobResult:
         """See enqueue()."""
-        return await sync_to_async(self._enqueue_and_read)(task, args, kwargs)
-
-    def _enqueue_and_read(self, *args: Any) -> results.JobResult:
-        result = self.enqueue(*args)
-        # Reading it later would be a statement, which a coroutine may not send.
-        result.enqueued_at  # noqa: B018
-        return result
+        return await sync_to_async(self.enqueue)(task, args, kwargs)
 
     def get_result(self, result_id: str) -> results.JobResult:
         """Return the result of the job of this id, whether it was enqueued or dispatched.

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from django.conf import settings
+from django.db import Error
 from django.tasks import Task, TaskResult, TaskResultStatus
 from django.tasks.base import TaskError
 from django.tasks.exceptions import TaskResultDoesNotExist
@@ -43,7 +44,7 @@ Read = Callable[[], dict[str, Any]]
 
 
 class JobResult(TaskResult):  # type: ignore[type-arg]
-    """A TaskResult that reads some of its fields when one of them is first asked for.
+    """The TaskResult of a job. In a worker, some of its fields are loaded on first access.
 
     `job_identity`: the field values that tell its job from another with the same id. A result
     that was made by hand or pickled by an earlier release lacks this attribute.
@@ -110,7 +111,7 @@ def of_new(job: Any, task: "Task[..., Any]", alias: str) -> JobResult:
         task=task,
         id=str(job.pk),
         status=TaskResultStatus.READY,
-        enqueued_at=None,
+        enqueued_at=_enqueued_at(job),
         started_at=None,
         finished_at=None,
         last_attempted_at=None,
@@ -121,12 +122,19 @@ def of_new(job: Any, task: "Task[..., Any]", alias: str) -> JobResult:
         worker_ids=[],
     )
     _fill(result, {"job_identity": identity_of(job)})
-    # The database knows when. It is asked only if the caller reads it, which spares a statement.
-    object.__delattr__(result, "enqueued_at")
-    result.__dict__["_unread"] = [
-        (frozenset({"enqueued_at"}), lambda: {"enqueued_at": local(job.created_at)})
-    ]
     return result
+
+
+def _enqueued_at(job: Any) -> datetime | None:
+    """Return when a new job was stored, or None if its row can no longer be read.
+
+    This takes a query on MySQL, whose INSERT can't return the time.
+    """
+    try:
+        return local(job.created_at)
+    except (job.DoesNotExist, Error):
+        # The job was stored, so a caller that saw an error here might enqueue it twice.
+        return None
 
 
 def of_run(

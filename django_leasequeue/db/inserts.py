@@ -18,6 +18,7 @@ from django.db.models.base import ModelState
 from django.db.models.signals import post_init, pre_init
 
 from django_leasequeue.db.locks import force_index
+from django_leasequeue.db.timestamps import read_time
 from django_leasequeue.db.transactions import is_read_committed
 
 # Parameters of one statement: PostgreSQL's protocol counts them in 16 bits. For MySQL the
@@ -49,8 +50,8 @@ class Shape(NamedTuple):
 
 def insert_row(
     rows: models.QuerySet[Any], new: Mapping[str, Any], texts: Collection[str] = ()
-) -> int:
-    """Insert one row and return its id.
+) -> dict[str, Any]:
+    """Insert one job; return its `id` and, where an INSERT can return columns, `created_at`.
 
     `new`: values by the names of fields; the other fields are at their defaults. Values may be
     expressions of the database's clock. `texts`: names of JSON fields whose values are JSON
@@ -68,9 +69,11 @@ def insert_row(
     with connection.cursor() as cursor:
         if not connection.features.can_return_columns_from_insert:
             cursor.execute(sql, params)
-            return cursor.lastrowid
-        cursor.execute(sql + returning(connection, rows.model), params)
-        return told_ids(cursor, 1)[0]
+            return {"id": cursor.lastrowid}
+        cursor.execute(f"{sql}{returning(connection, rows.model)}, created_at", params)
+        # The last row, for the reason given in told_ids().
+        pk, created_at = cursor.fetchall()[-1]
+    return {"id": pk, "created_at": read_time(created_at, connection)}
 
 
 def insert_rows(

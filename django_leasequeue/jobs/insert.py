@@ -49,7 +49,7 @@ def insert(
     if seconds is not None:
         columns["created_at"] = db.BoundedNow(seconds)
     with _explained(rows):
-        columns["id"] = db.insert_row(rows, columns, TEXTS)
+        columns |= db.insert_row(rows, columns, TEXTS)
     return _job(rows, wanted, columns)
 
 

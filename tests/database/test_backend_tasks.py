@@ -13,6 +13,7 @@ from asgiref.sync import async_to_sync
 
 pytest.importorskip("django.tasks", reason="came with Django 6.0")
 
+from django.db import connection, transaction
 from django.tasks import Task, default_task_backend, task, task_backends
 from django.tasks.backends.immediate import ImmediateBackend
 from django.tasks.base import TaskError
@@ -25,7 +26,7 @@ from django.tasks.exceptions import (
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from django_leasequeue.backend import LeaseQueueBackend, LeaseTask
+from django_leasequeue.backend import LeaseQueueBackend, LeaseTask, results
 from django_leasequeue.models import Job
 from tests import django_tasks as tasks
 
@@ -227,7 +228,9 @@ def test_pickled_results():
 def test_enqueue(one, way, django_assert_num_queries):
     """A new result waits, and has what was enqueued; one statement stores it."""
     if way == "enqueue":
-        with django_assert_num_queries(1):
+        # MySQL needs a second statement to read `enqueued_at`.
+        can_return = connection.features.can_return_columns_from_insert
+        with django_assert_num_queries(1 if can_return else 2):
             result = one.enqueue(1, two=3)
     else:
         result = awaited(one.aenqueue, 1, two=3)
@@ -243,6 +246,26 @@ def test_enqueue(one, way, django_assert_num_queries):
     job = Job.objects.get()
     assert (result.id, result.enqueued_at) == (str(job.pk), job.created_at)
     assert (job.task, job.args, job.kwargs) == (one.module_path, [1], {"two": 3})
+
+
+@pytest.mark.parametrize("use_tz", [True, False])
+def test_a_new_result_is_plain_data(settings, use_tz, django_assert_num_queries):
+    """It can be logged or pickled after a rollback has removed its job."""
+    settings.USE_TZ = use_tz
+    with transaction.atomic():
+        result = tasks.answer.enqueue()
+        stored = tasks.answer.get_result(result.id)
+        transaction.set_rollback(True)
+    with django_assert_num_queries(0):
+        assert repr(stored.enqueued_at) in repr(result)
+        assert pickle.loads(pickle.dumps(result)).enqueued_at == stored.enqueued_at
+
+
+def test_a_new_job_that_is_removed_before_its_time_is_read():
+    job = Job.objects.dispatch(tasks.answer.module_path).job
+    vars(job).pop("created_at", None)  # as on MySQL
+    Job.objects.all().delete()
+    assert results.of_new(job, tasks.answer, "default").enqueued_at is None
 
 
 def test_a_task_with_context_is_enqueued_like_any_other():

@@ -93,7 +93,7 @@ def test_equal_values_that_are_other_json():
 
 def test_instants_are_the_databases():
     row = {"task": "a", "run_at": db.DatabaseNow(60), "created_at": db.DatabaseNow()}
-    job = Job.objects.get(pk=db.insert_row(Job.objects.all(), row))
+    job = Job.objects.get(pk=db.insert_row(Job.objects.all(), row)["id"])
     assert job.run_at - job.created_at == dt.timedelta(minutes=1)
 
 
