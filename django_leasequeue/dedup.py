@@ -3,6 +3,7 @@
 Here too: the checks of values that every database has to store, such as names of queues.
 """
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import StrEnum
@@ -22,6 +23,8 @@ MAX_LENGTH = 510
 LONGEST_QUEUE = 100
 # The largest that a PositiveIntegerField holds on every database.
 LARGEST = 2_147_483_647
+# The boolean options of a Dedup.
+FLAGS = ("extend", "replace", "postpone", "rerun")
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +59,8 @@ class Dedup:
 
     def __post_init__(self) -> None:
         check_text("dedup id", self.id, MAX_LENGTH)
+        for name in FLAGS:
+            check_flag(name, getattr(self, name))
         if self.window is not None and not self.window:
             raise ValueError(f"ttl must be more than 0, not {self.ttl}.")
         if self.until not in (None, "finished", "removed"):
@@ -170,6 +175,11 @@ def check_flag(what: str, value: Any) -> None:
     """Raise TypeError unless the value is a bool, 0, 1 or None. The string "False" is true."""
     if value not in (True, False, None):
         raise TypeError(f"{what} must be True or False, not {value!r}.")
+
+
+def as_names(names: str | Iterable[str]) -> tuple[str, ...]:
+    """Return one name or several as a tuple, without splitting a string into its letters."""
+    return (names,) if isinstance(names, str) else tuple(names)
 
 
 def check_queue(name: str) -> str:

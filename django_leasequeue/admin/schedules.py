@@ -32,6 +32,7 @@ from django_leasequeue.models.schedule import ScheduleQuerySet
 from django_leasequeue.schedules import is_declared, preview
 from django_leasequeue.tasks.errors import message_of
 from django_leasequeue.tasks.job_spec import dispatched_by
+from django_leasequeue.tasks.schedule_warnings import schedule_warnings
 
 # Firings and jobs that are shown.
 FIRINGS, JOBS = 20, 10
@@ -239,6 +240,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         ]
         context = {
             "firings": firings,
+            "warnings": schedule_warnings(schedule.kind, schedule.expression),
             "tz": schedule.tz,
             "zone": get_current_timezone_name(),
         }
@@ -278,8 +280,10 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def save_model(
         self, request: HttpRequest, obj: Schedule, form: Any, change: bool
     ) -> None:
-        """Store what was typed."""
+        """Store what was typed, and warn of probable mistakes."""
         form.store(obj)
+        for warning in obj.warnings():
+            self._say(request, obj, warning, messages.WARNING)
 
     def response_add(
         self, request: HttpRequest, obj: Schedule, post_url_continue: str | None = None

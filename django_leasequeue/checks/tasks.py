@@ -13,6 +13,7 @@ from django.core.checks import CheckMessage, register
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, router
 from django.urls import get_resolver
+from django.utils import translation
 
 from django_leasequeue import hooks
 from django_leasequeue.checks import failed_import, new_message, told
@@ -23,6 +24,7 @@ from django_leasequeue.jobs import scheduled
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.schedule_warnings import schedule_warnings
 
 # Modules of tests, as Django's and pytest's conventions name them.
 _TESTS = re.compile(r"(^|\.)(tests?|test_\w+|\w+_tests?|conftest)(\.|$)")
@@ -154,6 +156,22 @@ def check_schedules(task: TaskOptions) -> Iterator[CheckMessage]:
                 f"The schedule {schedule.name!r} of the task {schedule.task!r} can't create a "
                 f"job: {told(error)}",
                 "Fix the arguments of cron(...) or every(...).",
+            )
+
+
+@register("leasequeue")
+@of_each_task
+def check_cron_lines(task: TaskOptions) -> Iterator[CheckMessage]:
+    """Cron lines that are valid, but probably fire at other times than intended."""
+    for rule in task.schedule:
+        with translation.override(None):
+            warnings = schedule_warnings(rule.kind, rule.text)
+        for warning in warnings:
+            yield new_message(
+                "W210",
+                f"The cron line {rule.text!r} of the schedule {rule.name!r} is probably a "
+                "mistake.",
+                warning,
             )
 
 

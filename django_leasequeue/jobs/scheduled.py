@@ -14,7 +14,7 @@ from django.db.models import Q, QuerySet
 
 from django_leasequeue import clock, db, signals
 from django_leasequeue.concurrency import Concurrency, Rate, from_json
-from django_leasequeue.dedup import Dedup, DispatchOutcome, as_dedup
+from django_leasequeue.dedup import FLAGS, Dedup, DispatchOutcome, as_dedup
 from django_leasequeue.exceptions import DedupConflict
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import dispatch
@@ -347,6 +347,8 @@ def check(schedule: Any, using: str | None = None) -> None:
 
     `using`: its database, by default the one that schedules are written to.
     """
+    if isinstance(dedup := _options(schedule.options).get("dedup"), dict):
+        Dedup(**dedup)  # prepared_job() tolerates flags that are not booleans
     wanted = prepared_job(schedule, schedule.args, schedule.kwargs, None, {})
     if wanted.sqlite_problem:
         model = type(schedule)
@@ -361,7 +363,13 @@ def prepared_job(
     """Return the checked job of a schedule, or raise what a dispatch raises before it writes."""
     options = _options(schedule.options)
     dedup = options.pop("dedup", None)
-    dedup = Dedup(**dedup) if isinstance(dedup, dict) else as_dedup(dedup)
+    # Earlier releases stored any value as a flag, and any number of seconds as `expires`.
+    if isinstance(dedup, dict):
+        flags: dict[str, Any] = {name: bool(dedup.get(name)) for name in FLAGS}
+        dedup = Dedup(**dedup | flags)
+    dedup = as_dedup(dedup)
+    if (expires := options.get("expires")) is not None:
+        options["expires"] = timedelta(seconds=clock.seconds(expires, what="expires"))
     options["concurrency"] = from_json(Concurrency, options.get("concurrency"))
     options["rate"] = from_json(Rate, options.get("rate"))
     task = registry.get(schedule.task)

@@ -183,11 +183,17 @@ def _put(
         when = cron(flags.pop("cron"), **flags)
     else:
         when = every(seconds=flags.pop("every"), **flags)
-    schedule = rows.put(name, task, when, **options)
+    schedule = rows._put(name, task, when, **options)
+    _warn(console, [schedule])
     coming = _time(schedule.next_tick) or f"none, it is {schedule.state}"
+    bounds = "".join(
+        f" {word}: {_time(at)}."
+        for word, at in (("Starts", when.starts), ("Ends", when.ends))
+        if at is not None
+    )
     _tell(
         console,
-        f"Schedule {name!r} is stored. Next tick: {coming}.",
+        f"Schedule {name!r} is stored.{bounds} Next tick: {coming}.",
         _as_dict(schedule),
     )
 
@@ -235,11 +241,13 @@ def _tell(console: Console, sentence: str, facts: dict[str, Any]) -> None:
 def _list(
     console: Console, rows: ScheduleQuerySet, search: str = "", limit: int | None = None
 ) -> None:
-    rows = rows.order_by("name").defer("args", "kwargs", "options", "former")
+    rows = rows.order_by("name").defer("args", "kwargs", "former")
     if search:
         rows = rows.filter(name__contains=search)
     if console.wants_json:
-        console.json([_as_dict(one) for one in rows[:limit]])
+        found = list(rows[:limit])
+        console.json([_as_dict(one) for one in found])
+        _warn(console, found)
         return
     screen, limit = console.screen, limit or _LISTED
     found = list(rows[:limit])
@@ -265,10 +273,17 @@ def _list(
     for one in found:
         if one.problem:
             screen.text(f"{one.name}: {one.problem}")
+    _warn(console, found)
     if len(found) == limit and (count := rows.count()) > limit:
         screen.text(
             f"These are the first {limit:,} of {count:,}: see --search, --limit."
         )
+
+
+def _warn(console: Console, schedules: list[Schedule]) -> None:
+    for schedule in schedules:
+        for warning in schedule.warnings():
+            console.warnings.text(f"Warning: schedule {schedule.name!r}: {warning}")
 
 
 def _as_dict(one: Schedule) -> dict[str, Any]:

@@ -1,6 +1,7 @@
 """The Schedule table: which tasks run by themselves, when, and which ticks are dealt with."""
 
 import hashlib
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
@@ -39,6 +40,9 @@ from django_leasequeue.tasks.recurrence import (
     SKIP,
     Recurrence,
 )
+from django_leasequeue.tasks.schedule_warnings import schedule_warnings
+
+logger = logging.getLogger("django_leasequeue.jobs")
 
 # A schedule has left the code once no worker has confirmed it for so long. Workers do so once a
 # minute; one may miss a time, and be slow.
@@ -71,8 +75,24 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
         nothing.
 
         Raises ValueError for a name that the code declares, and the same errors as a dispatch
-        for an invalid task, argument or option. In that case nothing is stored.
+        for an invalid task, argument or option. In that case nothing is stored. A cron line that
+        is probably a mistake, such as "*/90 * * * *", is stored and logged as a warning.
         """
+        schedule = self._put(name, task, when, args, kwargs, **options)
+        for warning in schedule.warnings():
+            logger.warning("Schedule %r: %s", name, warning)
+        return schedule
+
+    def _put(
+        self,
+        name: str,
+        task: TaskLike,
+        when: Recurrence,
+        args: Sequence[Any] | None = None,
+        kwargs: dict[str, Any] | None = None,
+        **options: Any,
+    ) -> "Schedule":
+        """Do the work of put(), for callers that show the warnings themselves."""
         rows = self._rows()
         check_text("name of a schedule", name, LONGEST_SCHEDULE)
         if not isinstance(when, Recurrence):
@@ -335,6 +355,10 @@ class Schedule(models.Model):
         if self.kind == EVERY:
             return f"every {self.expression} s"
         return self.expression
+
+    def warnings(self) -> list[str]:
+        """Return what is valid in its definition, but probably a mistake."""
+        return schedule_warnings(self.kind, self.expression, self.options)
 
     @property
     def state(self) -> str:

@@ -1,0 +1,51 @@
+"""A schedule that is probably a mistake keeps running, and whoever stores or lists it is warned."""
+
+import json
+
+import pytest
+from django.core.management import call_command
+
+from django_leasequeue import cron
+from django_leasequeue.models import Job
+from tests.scheduling import HALF, STEP, a_schedule, put, tick
+
+pytestmark = pytest.mark.django_db
+
+
+def test_put_logs_a_warning(caplog):
+    assert put(when=cron("*/90 * * * *")).state == "active"
+    [message] = caplog.messages
+    assert message.startswith("Schedule 's': ") and "every()" in message
+
+
+def test_the_command_warns_once_on_stderr(capsys, caplog):
+    words = [
+        "put",
+        "s",
+        "--task=tests.tasks.add",
+        "--args=[1,2]",
+        "--cron=*/90 * * * *",
+    ]
+    for arguments in (words, ["list"]):
+        call_command("jobs", "schedules", *arguments, "--json")
+        out, err = capsys.readouterr()
+        assert json.loads(out) and err.count("every()") == 1
+    assert caplog.messages == []
+
+
+def test_the_command_reports_start_and_end(capsys):
+    call_command(
+        *("jobs", "schedules", "put", "s", "--task=tests.tasks.add", "--args=[1,2]"),
+        *("--every=1h", "--starts=2049-07-01", "--ends=2049-07-02 18:30"),
+    )
+    out = capsys.readouterr().out
+    assert "Starts: 2049-07-01 00:00:00" in out and "Ends: 2049-07-02 18:30:00" in out
+
+
+def test_a_stored_dedup_flag_that_is_a_string_still_makes_jobs(capsys):
+    options = {"dedup": {"id": "a", "replace": "False", "rerun": ""}}
+    tick(a_schedule(ago=STEP + HALF, options=options))
+    assert Job.objects.get().dedup_id == "a"
+    call_command("jobs", "schedules")
+    [warning] = capsys.readouterr().err.splitlines()
+    assert warning.endswith("replace is 'False', which counts as true.")

@@ -1,0 +1,87 @@
+"""tasks.schedule_warnings: cron lines that are valid, but fire at other times than they seem to."""
+
+from datetime import UTC, datetime
+from itertools import islice, pairwise
+
+import pytest
+from django.utils import translation
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from django_leasequeue import cron
+from django_leasequeue.checks.tasks import check_cron_lines
+from django_leasequeue.tasks.cron import CronLine
+from django_leasequeue.tasks.schedule_warnings import schedule_warnings
+from tests.task_runs import registered
+
+seeded = settings(derandomize=True, database=None, max_examples=60)
+
+
+@pytest.mark.parametrize(
+    ("line", "hint"),
+    [
+        ("*/90 * * * *", "*/90 is too large"),
+        ("*/45 * * * *", "*/45 is too large"),
+        ("*/120 * * * * *", "*/120 is too large"),
+        ("0 */36 * * *", "*/36 is too large"),
+        ("0 9-17/12 * * *", "9-17/12 is too large"),
+        ("5,45/20 * * * *", "45/20 is too large"),
+        ("0 0 */30 * *", "*/30 is too large"),
+        ("0 0 1 jan-mar/6 *", "JAN-MAR/6 is too large"),
+        ("0 0 * * */14", "*/14 is too large"),
+        ("0 0 * * MON/2", "does not skip weeks"),
+        ("0 0 L/2 * *", "does not skip weeks or months"),
+        ("* */2 * * *", "write 0 instead of *"),
+        ("* 3 * * *", "write 0 instead of *"),
+        ("* */5 * * * *", "write 0 instead of *"),
+        ("0 9 8-14 * TUE", "TUE#2"),
+    ],
+)
+def test_probable_mistakes(line, hint):
+    cron(line)  # still valid
+    [warning] = schedule_warnings("cron", line)
+    assert hint in warning
+
+
+def test_usual_lines_have_no_warning():
+    lines = """
+        * * * * * | * * * * * * | */7 * * * * | */60 * * * * | 0-59/60 * * * * | 5/15 * * * *
+        0 */24 * * * | * */1 * * * | * 9-17 * * * | 0 8-20/12 * * * | 0 0 */2 * * | 0 0 1 */6 *
+        0 0 1 * MON | 0 0 1-7 * * | 0 0 * * MON-FRI/2 | 0 0 * * MON#2 | 0 0 LW * * | 0 0 * * 5L
+    """.strip().replace("\n", "|")
+    assert [one for one in lines.split("|") if schedule_warnings("cron", one)] == []
+
+
+@seeded
+@given(
+    st.sampled_from([("*/{} * * * *", 60), ("0 */{} * * *", 3600)]), st.integers(1, 99)
+)
+def test_a_step_has_a_warning_unless_it_is_the_usual_interval(field, step):
+    line, unit = field[0].format(step), field[1]
+    ticks = CronLine(line, "UTC").after(datetime(2049, 1, 1, tzinfo=UTC))
+    gaps = [(b - a).total_seconds() for a, b in pairwise(islice(ticks, 7))]
+    is_usual = gaps.count(step * unit) > len(gaps) / 2
+    assert bool(schedule_warnings("cron", line)) is not is_usual
+
+
+@seeded
+@given(
+    st.lists(
+        st.lists(st.sampled_from([*"*/-,#019L²", "MON", "60"]), max_size=4).map(
+            "".join
+        ),
+        min_size=4,
+        max_size=7,
+    )
+)
+def test_a_broken_stored_line_raises_nothing(fields):
+    warnings = schedule_warnings("cron", " ".join(fields), {"dedup": fields})
+    assert all("%(" not in warning for warning in warnings)
+
+
+def test_w210_names_the_schedule_in_english():
+    rule = cron("*/90 * * * *", name="sync")
+    with registered(lambda: None, schedule=rule), translation.override("de"):
+        [message] = [one for one in check_cron_lines() if "'sync'" in one.msg]
+    assert message.id == "leasequeue.W210"
+    assert message.hint.endswith("use every().")
