@@ -1,6 +1,6 @@
 """Parse the times, durations and JSON that people type into commands and the admin.
 
-Each parser raises ValueError for invalid text. If the text has two readings, the error names both.
+Each parser raises ValueError for invalid text, and its subclass Ambiguous for two readings.
 """
 
 import json
@@ -12,6 +12,11 @@ from typing import Any
 from django.utils import timezone
 
 from django_leasequeue.clock import seconds
+
+
+class Ambiguous(ValueError):
+    """A text has two readings, and the message names both."""
+
 
 # --- Durations
 
@@ -29,7 +34,7 @@ def parse_duration(text: str) -> float:
         )
     number, unit = match.groups()
     if unit == "M":
-        raise ValueError(
+        raise Ambiguous(
             f"{text!r} could mean minutes or months; write {number}m for minutes, or "
             f"{float(number) * 30:g}d for months of 30 days."
         )
@@ -114,7 +119,7 @@ def parse_time(text: str) -> datetime:
     if dotted := _DOTTED_TIME.match(stripped):
         date, hour, digits = dotted.groups()
         clock = f"{hour:0>2}:{digits}"
-        raise ValueError(
+        raise Ambiguous(
             f"{text!r} could mean {clock} or {hour}.{digits} hours after midnight; write "
             f"{date}{clock}."
         )
@@ -136,27 +141,27 @@ def parse_time(text: str) -> datetime:
 
 
 def check_day_and_month(text: str) -> None:
-    """Raise ValueError for a date such as "01/02/2049", whose day and month could be swapped."""
+    """Raise Ambiguous for a date such as "01/02/2049", whose day and month could be swapped."""
     match = _SLASHED_DATE.match(text.strip())
     if match is None:
         return
     first, second, year = int(match[1]), int(match[2]), match[3]
     if first != second and 1 <= first <= 12 and 1 <= second <= 12:
         year = year if len(year) == 4 else f"20{year}"
-        raise ValueError(
+        raise Ambiguous(
             f"{text!r} could mean {year}-{first:02}-{second:02} or "
             f"{year}-{second:02}-{first:02}; write one of these."
         )
 
 
 def check_local_time(value: datetime) -> None:
-    """Raise ValueError if the current time zone skips or repeats this naive datetime."""
+    """Raise Ambiguous if the current time zone skips or repeats this naive datetime."""
     zone = timezone.get_current_timezone()
     first, second = (value.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
     if first.utcoffset() == second.utcoffset():
         return
     is_repeated = first.astimezone(UTC) < second.astimezone(UTC)
-    raise ValueError(
+    raise Ambiguous(
         f"{value} {'occurs twice' if is_repeated else 'does not exist'} in {zone}, because the "
         f"clocks change; write {first.isoformat()} or {second.isoformat()}."
     )
@@ -165,15 +170,11 @@ def check_local_time(value: datetime) -> None:
 # --- JSON
 
 
-class DuplicateKey(ValueError):
-    """A JSON object has a key twice."""
-
-
 def parse_json(text: str) -> Any:
     """Return the value of a JSON document in which no object repeats a key."""
     try:
         return json.loads(text, object_pairs_hook=_without_duplicates)
-    except DuplicateKey:
+    except Ambiguous:
         raise
     except (ValueError, RecursionError) as error:
         raise ValueError(f"{text!r} is not valid JSON: {error}.") from None
@@ -183,7 +184,7 @@ def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     for key, count in Counter(key for key, _ in pairs).items():
         if count > 1:
             values = (json.dumps(value) for name, value in pairs if name == key)
-            raise DuplicateKey(
+            raise Ambiguous(
                 f"The key {json.dumps(key)} is repeated, with {' and '.join(values)}; keep one."
             )
     return dict(pairs)

@@ -1,6 +1,7 @@
 """Ask in the admin what pending jobs are to be, and check it as a dispatch would."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from datetime import datetime
 from typing import Any
 
 from django import forms
@@ -14,6 +15,7 @@ from django_leasequeue.admin.base import JobRow
 from django_leasequeue.admin.display import without_directions
 from django_leasequeue.jobs.change import refusal
 from django_leasequeue.models import Job
+from django_leasequeue.parsing import Ambiguous, parse_json, parse_time
 
 _DATA = ("args", "kwargs")
 
@@ -34,13 +36,38 @@ class JSONField(forms.JSONField):
     def prepare_value(self, value: Any) -> Any:
         return "" if value is None else without_directions(super().prepare_value(value))
 
+    def to_python(self, value: Any) -> Any:
+        """See forms.JSONField. Refuse a repeated key, of which it would keep the last value."""
+        parsed = super().to_python(value)
+        if parsed and isinstance(value, str) and not self.disabled:
+            _parsed(self, parse_json, value)
+        return parsed
+
+
+class ISODateTimeField(forms.DateTimeField):
+    """A time in ISO 8601, as the browser's datetime-local input sends it."""
+
+    def to_python(self, value: Any) -> Any:
+        if isinstance(value, str) and value.strip():
+            return _parsed(self, parse_time, value)
+        return super().to_python(value if isinstance(value, datetime) else None)
+
+
+def _parsed(field: forms.Field, parse: Callable[[str], Any], text: str) -> Any:
+    try:
+        return parse(text)
+    except Ambiguous as error:
+        raise ValidationError(str(error), code="ambiguous") from None
+    except ValueError:
+        raise ValidationError(field.error_messages["invalid"], code="invalid") from None
+
 
 class ChangeForm(forms.Form):
     """What the chosen jobs are to be. Only what the user has changed of it is wanted."""
 
     priority = forms.IntegerField(**_options("priority"))
     queue = forms.CharField(**_options("queue"))
-    run_at = forms.DateTimeField(
+    run_at = ISODateTimeField(
         **_options("run_at"),
         widget=forms.DateTimeInput({"type": "datetime-local"}),
     )

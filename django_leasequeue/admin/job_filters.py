@@ -23,6 +23,7 @@ from django_leasequeue.clock import local_time
 from django_leasequeue.db.bounded_reads import distinct
 from django_leasequeue.jobs.search import State, in_state
 from django_leasequeue.models import GroupWait, Job, Schedule
+from django_leasequeue.parsing import parse_time
 from django_leasequeue.states import AWAITS_TURN, FINAL, LIMITED, Status
 from django_leasequeue.tasks import registry
 
@@ -173,14 +174,18 @@ class EndedUntilFilter(EndedFilter):
     lookup = "finished_at__lt"
 
 
+class InvalidTime(IncorrectLookupParameters):
+    """A time in the URL can't be read. The message is for the user."""
+
+
 def instant(text: str) -> datetime:
     """Return the ISO instant of an address. Without an offset it is in the current time zone."""
     try:
-        at = datetime.fromisoformat(text)
-        at = timezone.make_aware(at) if timezone.is_naive(at) else at
-        return timezone.localtime(at.astimezone(UTC))
-    except (ValueError, OverflowError) as error:
-        raise IncorrectLookupParameters(f"{text!r} is not a valid time.") from error
+        return timezone.localtime(parse_time(text).astimezone(UTC))
+    except ValueError as error:
+        raise InvalidTime(str(error)) from error
+    except OverflowError as error:
+        raise InvalidTime(f"{text!r} is not a valid time.") from error
 
 
 # --- Which rows of the job table a list looks at

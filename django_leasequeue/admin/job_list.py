@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from functools import cached_property
 from typing import Any, cast
 
+from django.contrib import messages
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.views.main import ALL_VAR, PAGE_VAR
 from django.core.paginator import Page
@@ -110,6 +111,10 @@ class JobList(NarrowList):
         text, self.query = self.query, ""  # which is searched for below
         try:
             rows = super().get_queryset(request, exclude_parameters)
+        except job_filters.InvalidTime as error:
+            # Django redirects to the unfiltered list without saying why.
+            self.model_admin.message_user(request, str(error), messages.ERROR)
+            raise
         finally:
             self.query = text
         self.where = Range(oldest_first=rows.query.order_by[:1] in (("id",), ("pk",)))

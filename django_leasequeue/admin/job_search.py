@@ -4,7 +4,6 @@ Both find jobs among millions by what an index, or the next rows of a list, can 
 is the box above the list; the periods are the years, months, days and hours there.
 """
 
-import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -256,9 +255,9 @@ def _called(rows: QuerySet[Job], text: str, where: Range) -> set[int]:
     jobs, word = _jobs(rows), text.strip()
     # One query for each: with an OR over all of them no database would use its indexes.
     found = set()
-    with contextlib.suppress(ValueError):
-        if 0 < int(text) <= LARGEST_ID:
-            found.add(int(text))
+    # int() alone would also take a label such as "2024_01" for an id.
+    if word.isdecimal() and 0 < int(word) <= LARGEST_ID:
+        found.add(int(word))
     # The unique index begins with the queue.
     named = jobs.filter(queue__in=queues(jobs), dedup_id__in={text, word})
     found.update(named.values_list("pk", flat=True))

@@ -10,7 +10,7 @@ from django import forms
 from django.conf import settings
 from django.core.exceptions import ValidationError
 from django.db import router
-from django.utils import timezone
+from django.utils import formats, timezone
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext_lazy as _
 
@@ -21,6 +21,7 @@ from django_leasequeue.db import database_now
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
 from django_leasequeue.jobs import schedule_changes, scheduled
 from django_leasequeue.models import Schedule
+from django_leasequeue.parsing import check_day_and_month, check_local_time
 from django_leasequeue.schedules import digest_of
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.cron import CRON
@@ -118,7 +119,11 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
         for name in ("starts_at", "ends_at"):
             field: Any = Schedule._meta.get_field(name)
             try:
+                if data.get(name) is not None and name in self.changed_data:
+                    self._check_unambiguous(name, data[name])
                 data[name] = field.to_python(data.get(name))
+            except ValueError as error:
+                self.add_error(name, str(error))
             except OverflowError:
                 text = _("%(value)s does not exist in UTC.")
                 self.add_error(name, text % {"value": data[name]})
@@ -132,6 +137,14 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
             except (UnknownTask, UndiscoverableTask) as error:
                 self.add_error("task", message_of(error))
         return data
+
+    def _check_unambiguous(self, name: str, value: datetime) -> None:
+        """Raise ValueError for a time that Django has read in one of two possible ways."""
+        # In a locale whose own format has slashes, the calendar widget writes such dates.
+        if "/" not in formats.get_format("DATE_INPUT_FORMATS")[0]:
+            check_day_and_month(self.data.get(f"{self.add_prefix(name)}_0", ""))
+        if timezone.is_naive(value):  # with USE_TZ, Django checks this itself
+            check_local_time(value)
 
     def _merge(self, data: dict[str, Any]) -> None:
         """Take the stored value of each field that the user left alone; tell of conflicts."""

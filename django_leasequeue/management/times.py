@@ -14,6 +14,7 @@ from django.utils import timezone
 from django_leasequeue import db
 from django_leasequeue.clock import local_time, seconds, span
 from django_leasequeue.parsing import (
+    Ambiguous,
     is_duration,
     other_reading,
     parse_duration,
@@ -94,6 +95,8 @@ def _time(text: str) -> datetime | timedelta:
         return parse_time(today.isoformat())
     try:
         return parse_time(text)
+    except Ambiguous:
+        raise
     except ValueError as error:
         if is_duration(text):
             return _duration(text)
