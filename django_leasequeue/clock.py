@@ -32,6 +32,7 @@ Duration = int | float | timedelta
 # A century: no job waits longer on purpose, and "now" plus this is a date that Python
 # (to the year 9999) and every database can hold.
 LONGEST = timedelta(days=36_525).total_seconds()
+_YEAR = LONGEST / 100
 
 
 def seconds(value: Duration, *, what: str, minimum: float = 0) -> float:
@@ -60,6 +61,17 @@ def seconds(value: Duration, *, what: str, minimum: float = 0) -> float:
     if value > LONGEST:
         raise ValueError(f"{what} must be at most {LONGEST:,.0f} seconds (a century).")
     return float(value)
+
+
+def delay_seconds(value: Duration, *, what: str) -> float:
+    """Return seconds() of a time from now. Raise ValueError for what looks like a timestamp."""
+    delay = seconds(value, what=what)
+    if not isinstance(value, timedelta) and abs(delay - time.time()) < _YEAR:
+        raise ValueError(
+            f"{what} is {value}, which could be a Unix timestamp or {delay / _YEAR:.0f} years "
+            "from now. Subtract time.time() from a timestamp, or pass a timedelta."
+        )
+    return delay
 
 
 # --- The options `timeout` and `expires`

@@ -20,7 +20,13 @@ from django.db.models import QuerySet
 from django_leasequeue import db, jobs
 from django_leasequeue.clock import INHERIT, Duration, Expires, Timeout
 from django_leasequeue.concurrency import Concurrencies, Rates, lines, slots
-from django_leasequeue.dedup import Dedup, DispatchOutcome, expired
+from django_leasequeue.dedup import (
+    Dedup,
+    DispatchOutcome,
+    check_flag,
+    check_whole,
+    expired,
+)
 from django_leasequeue.exceptions import WaitTimeout
 from django_leasequeue.jobs import causes, expiry, groups, lease, steps
 from django_leasequeue.jobs.actions import batches
@@ -396,6 +402,11 @@ class JobQuerySet(VerbQuerySet["Job"]):
         Returns a ReleaseResult that lists the released jobs, those cancelled because of an
         earlier request, and the skipped ones by reason. Available only on a queryset.
         """
+        for pk in claims or ():
+            # A key from JSON or a form is a str. It would match no job, so none would be spared.
+            check_whole(
+                "A job id in claims", pk, most=models.BigIntegerField.MAX_BIGINT
+            )
         selection = self._select()
         rows, done = selection.rows, lease.force_release(selection, claims)
         log_changes(rows.db, released=done.released, cancelled=done.cancelled)
@@ -557,6 +568,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         removed. Returns a Counter by status. A task's own retention applies only if the task
         has been imported.
         """
+        check_flag("dry_run", dry_run)
         return jobs.remove.prune(self._rows(), queue, dry_run, after_step)
 
     # --- Filters

@@ -18,6 +18,7 @@ from django.utils.decorators import method_decorator
 from django.views import View
 from django.views.decorators.cache import never_cache
 
+from django_leasequeue.clock import seconds
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import Limits, health, overview
 
@@ -42,21 +43,45 @@ class MonitoringView(View):
 
     @classmethod
     def as_view(cls, **initkwargs: Any) -> Any:
-        """See View. Raises ImproperlyConfigured for a token that could be guessed."""
+        """See View. Raises ImproperlyConfigured for an unusable token or option."""
+        cls._check_options(initkwargs)
+        view = super().as_view(**initkwargs)
+        # With ATOMIC_REQUESTS, an outage would raise before the view could answer with 503.
+        for alias in connections:
+            view = transaction.non_atomic_requests(using=alias)(view)
+        return view
+
+    @classmethod
+    def _check_options(cls, initkwargs: dict[str, Any]) -> None:
+        """Check the arguments of as_view(), and convert `window` to seconds."""
         token = initkwargs.get("token", cls.token)
         if token is not None and (
-            not isinstance(token, str) or len(token) < SHORTEST_TOKEN
+            not isinstance(token, str) or len(token.strip()) < SHORTEST_TOKEN
         ):
             raise ImproperlyConfigured(
                 f"The token of {cls.__name__} must be a string of at least {SHORTEST_TOKEN} "
                 "characters, for example from secrets.token_urlsafe(). Pass None to disable "
                 "token access."
             )
-        view = super().as_view(**initkwargs)
-        # With ATOMIC_REQUESTS, an outage would raise before the view could answer with 503.
-        for alias in connections:
-            view = transaction.non_atomic_requests(using=alias)(view)
-        return view
+        if token is not None and not token.strip().isprintable():
+            raise ImproperlyConfigured(
+                f"The token of {cls.__name__} contains a line break or a control character, "
+                "which no request can send. base64 breaks long lines unless you pass -w0."
+            )
+        database = initkwargs.get("database")
+        if database and database not in connections:
+            raise ImproperlyConfigured(
+                f"The database of {cls.__name__} is {database!r}, which is not in DATABASES."
+            )
+        if not isinstance(initkwargs.get("limits", Limits()), Limits):
+            raise ImproperlyConfigured(
+                f"The limits of {cls.__name__} must be a Limits, such as Limits(max_age=600)."
+            )
+        if "window" in initkwargs:
+            try:
+                initkwargs["window"] = seconds(initkwargs["window"], what="window")
+            except (TypeError, ValueError) as error:
+                raise ImproperlyConfigured(f"{cls.__name__}: {error}") from None
 
     def dispatch(self, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
         try:
@@ -86,10 +111,14 @@ class MonitoringView(View):
         raise NotImplementedError
 
     def _has_token(self, request: HttpRequest) -> bool:
-        if self.token is None:
-            return False
+        # A secret from a file often ends in a newline, and servers strip headers.
+        expected = (self.token or "").strip()
         kind, _, token = request.headers.get("Authorization", "").partition(" ")
-        return kind.lower() == "bearer" and constant_time_compare(token, self.token)
+        if not expected or kind.lower() != "bearer":
+            return False
+        # Servers decode headers as Latin-1, but most clients send UTF-8.
+        spellings = (expected, expected.encode().decode("latin-1"))
+        return any(constant_time_compare(token.strip(" \t"), one) for one in spellings)
 
 
 def _unknown() -> JsonResponse:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from django.db.models import Case, F, OuterRef, Q, QuerySet, Subquery, When
 
 from django_leasequeue import db
+from django_leasequeue.dedup import as_names
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import scheduled
 from django_leasequeue.jobs.queues import accepts
@@ -161,6 +162,7 @@ def figures(
     `only`: the queues to include; () means all. `most`: how many queues to list, by default
     MOST_QUEUES.
     """
+    only = as_names(only)
     found, more_workers = look_at_workers(using, MOST_WORKERS)
     live = [worker for worker in found if worker.is_live]
     looked = queues(using, live, only, most)

@@ -5,13 +5,15 @@ Each check is a generator of problems below; `judged` runs them all.
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Any
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_leasequeue import db
-from django_leasequeue.clock import span
+from django_leasequeue.clock import seconds, span
+from django_leasequeue.dedup import as_names, check_flag, check_queue
 from django_leasequeue.jobs import scheduled
 from django_leasequeue.models import Schedule
 from django_leasequeue.monitoring.current import (
@@ -62,6 +64,22 @@ class Limits:
     queues: tuple[str, ...] = ()
     host: str | None = None
     need_workers: bool = True
+
+    def __post_init__(self) -> None:
+        for name in ("max_age", "max_late", "max_failures", "max_silent"):
+            value = getattr(self, name)
+            if isinstance(value, timedelta) and name in ("max_age", "max_late"):
+                value = value.total_seconds()
+                object.__setattr__(self, name, value)
+            if isinstance(value, bool) or not isinstance(value, int | float | None):
+                raise TypeError(f"{name} must be a number or None, not {value!r}.")
+            if value is not None and not value >= 0:  # NaN would never be exceeded
+                raise ValueError(f"{name} must be at least 0, not {value}.")
+        object.__setattr__(self, "window", seconds(self.window, what="window"))
+        object.__setattr__(
+            self, "queues", tuple(map(check_queue, as_names(self.queues)))
+        )
+        check_flag("need_workers", self.need_workers)
 
 
 @dataclass(frozen=True, slots=True)

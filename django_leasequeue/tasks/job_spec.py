@@ -20,7 +20,7 @@ from django_leasequeue.clock import (
     Expires,
     Timeout,
     check_time_limit,
-    seconds,
+    delay_seconds,
 )
 from django_leasequeue.concurrency import (
     Concurrencies,
@@ -235,6 +235,8 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
     if spec.timeout is not INHERIT:
         timeout = check_time_limit("timeout", spec.timeout) or 0.0
     expires = task.expires if spec.expires is INHERIT else spec.expires
+    if isinstance(spec.expires, (int, float)):
+        delay_seconds(spec.expires, what="expires")
     return PreparedJob(
         values,
         {"args": args_text, "kwargs": kwargs_text},
@@ -467,7 +469,7 @@ def when_due(
             return AT_ONCE, UTCDateTimeField().to_python(run_at)
         except OverflowError:
             raise ValueError(f"run_at {run_at} does not exist in UTC.") from None
-    wait = 0 if delay is None else seconds(delay, what="delay")
+    wait = 0 if delay is None else delay_seconds(delay, what="delay")
     return timedelta(seconds=wait), None
 
 

@@ -32,6 +32,7 @@ from django_leasequeue.conf.settings import read as read_retention
 from django_leasequeue.dedup import (
     Dedup,
     as_dedup,
+    check_flag,
     check_queue,
     check_text,
     check_whole,
@@ -135,6 +136,8 @@ class TaskOptions:
             self._set(option, (value,) if is_one else tuple(value))
         for name in (self.name, *self.aliases):
             check_text("task name", name, LONGEST_NAME)
+        check_flag("atomic", self.atomic)
+        check_flag("takes_context", self.takes_context)
         check_queue(self.queue)
         check_priority(self.priority)
         self._check_runs()

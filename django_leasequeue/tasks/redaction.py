@@ -44,6 +44,12 @@ def as_redact(task: str, value: Any, signature: inspect.Signature) -> Redact | N
     known = {*signature.parameters, RESULT}
     kinds = {one.kind for one in signature.parameters.values()}
     for name in names:
+        # With **kwargs any name is valid, and this one would hide nothing.
+        if "," in name:
+            several = [part.strip() for part in name.split(",")]
+            raise ValueError(
+                f"redact of {task!r} takes a list for several names: {several}, not {name!r}."
+            )
         if name not in known and inspect.Parameter.VAR_KEYWORD not in kinds:
             raise ValueError(
                 f"redact of {task!r} names {name!r}, which is not one of its parameters: "

@@ -10,6 +10,7 @@ from django.core import mail
 from django.db import connections, models, router
 from django.test import TestCase
 
+from django_leasequeue.dedup import as_names, check_flag, check_whole
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.wait import result_of
 from django_leasequeue.models import Job
@@ -33,6 +34,7 @@ def capture_jobs(
     end and captures their jobs too. Pass `on_commit=False` to skip them. `using` is the
     database alias.
     """
+    check_flag("on_commit", on_commit)
     alias = using or router.db_for_write(Job)
     jobs, captured = Job.objects.using(alias), Captured()
     before = set(jobs.values_list("pk", flat=True))
@@ -63,6 +65,10 @@ def assert_dispatched(
     """
     options = registry.resolve(task)
     _check_columns(columns)
+    if isinstance(args, str):
+        raise TypeError(f"args must be a list or tuple, such as [{args!r}], not str.")
+    if times is not None:
+        check_whole("times", times, least=0)
     known = (options.name, *options.aliases)
     if jobs is None:
         jobs = Job.objects.using(using or router.db_for_write(Job)).order_by("pk")
@@ -145,7 +151,7 @@ def assert_idempotent(
     as "shop.Order" or "shop.Order.updated_at". Other jobs stay as they are.
     """
     alias = using or router.db_for_write(Job)
-    ignored = frozenset(ignore)
+    ignored = frozenset(as_names(ignore))
     pk = Job.objects.using(alias).dispatch(task, args, kwargs).job.pk
     options = registry.resolve(task)
     worker = InlineWorker(alias, QueueSelection())

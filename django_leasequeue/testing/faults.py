@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from django_leasequeue.dedup import check_whole
 from django_leasequeue.tasks import registry
 
 # Points of a run at which a fault can happen, beside the names of steps.
@@ -20,6 +21,7 @@ class Fault:
     """A fault that is to happen to runs: see simulate_crash() and simulate_lost_lease()."""
 
     def __init__(self, kind: str, after: str, task: Any, times: int) -> None:
+        check_whole("times", times, least=0)
         self.kind, self.after, self.times = kind, after, times
         self.task = None if task is None else registry.resolve(task).name
         #: To how many runs it has happened.

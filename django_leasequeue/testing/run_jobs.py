@@ -23,6 +23,7 @@ from django.utils import timezone, translation
 
 from django_leasequeue.clock import Duration, now, seconds
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.dedup import check_flag
 from django_leasequeue.exceptions import JobFailed, UnknownTask
 from django_leasequeue.jobs import expiry, scheduled
 from django_leasequeue.jobs.claimed_job import ClaimedJob, own_row
@@ -95,6 +96,8 @@ def run_jobs(
     - `limit`: fail after this many runs.
     - `using`: the database alias.
     """
+    check_flag("schedules", schedules)
+    check_flag("raises", raises)
     alias = using or router.db_for_write(Job)
     registry.autodiscover()
     selection = QueueSelection.parse(_listed(queues), _listed(exclude))

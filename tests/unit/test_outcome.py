@@ -8,6 +8,7 @@ import logging
 import os
 import sys
 import threading
+import time
 import weakref
 from datetime import timedelta
 
@@ -362,6 +363,13 @@ def test_retry_with_a_delay_that_is_none_takes_the_backoff(delay):
     outcome = run(raising(Retry(delay)), max_attempts=2, options={"backoff": Fixed(5)})
     assert outcome.delay == timedelta(seconds=5)
     assert outcome.error["message"].startswith("The delay of Retry must be")
+
+
+@pytest.mark.parametrize("exception", [Snooze, Retry])
+def test_a_timestamp_as_the_delay_is_a_failed_attempt(exception):
+    outcome = run(raising(exception(time.time() + 60)), max_attempts=2)
+    assert "could be a Unix timestamp" in outcome.error["message"]
+    assert outcome.delay < timedelta(hours=1)
 
 
 def test_discard_fails_the_job_whatever_is_left():

@@ -105,16 +105,19 @@ class Command(StrictCommand):
     @no_translations
     def handle(self, *args: Any, **arguments: Any) -> None:
         """Print what is wrong. Raise CommandError if anything is."""
-        limits = Limits(
-            max_age=arguments["max_age"],
-            max_late=arguments["max_late"],
-            max_failures=arguments["max_failures"],
-            window=arguments["window"],
-            max_silent=arguments["max_silent"],
-            queues=tuple(arguments["queue"]),
-            host=arguments["host"],
-            need_workers=not arguments["no_worker_needed"],
-        )
+        try:
+            limits = Limits(
+                max_age=arguments["max_age"],
+                max_late=arguments["max_late"],
+                max_failures=arguments["max_failures"],
+                window=arguments["window"],
+                max_silent=arguments["max_silent"],
+                queues=arguments["queue"],
+                host=arguments["host"],
+                need_workers=not arguments["no_worker_needed"],
+            )
+        except (TypeError, ValueError) as error:
+            raise CommandError(str(error), returncode=2) from None
         database = database_of(arguments)
         found = _asked(database, limits)
         screen = Screen(self.stdout)

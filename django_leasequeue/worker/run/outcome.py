@@ -236,7 +236,7 @@ def retry(
     if _is_last(job):
         return failed(job, error)
     try:
-        wait = clock.seconds(delay, what="The delay of Retry")
+        wait = clock.delay_seconds(delay, what="The delay of Retry")
     except (TypeError, ValueError) as wrong:
         return failure(job, task, wrong)
     return RetryLater(timedelta(seconds=wait), error_entry(job, error))
@@ -245,7 +245,7 @@ def retry(
 def snoozed(job: ClaimedJob, task: TaskOptions, delay: Any) -> Outcome:
     """Return the outcome of a task that raised Snooze; with a wrong delay, a failed attempt."""
     try:
-        wait = clock.seconds(delay, what="The delay of Snooze")
+        wait = clock.delay_seconds(delay, what="The delay of Snooze")
     except (TypeError, ValueError) as wrong:
         return failure(job, task, wrong)
     return Snoozed(timedelta(seconds=wait))

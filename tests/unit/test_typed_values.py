@@ -1,0 +1,239 @@
+"""Options that come from the environment or a URL as text are read as meant, or refused.
+
+The parsers of times, durations and JSON are tested in test_parsing.py.
+"""
+
+import time
+from datetime import datetime, timedelta
+from inspect import signature
+
+import pytest
+from django.core.exceptions import BadRequest, ImproperlyConfigured
+from django.test import RequestFactory
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from django_leasequeue import Concurrency, Dedup, every, task, testing
+from django_leasequeue.admin import job_actions, job_search
+from django_leasequeue.concurrency import check_format, filled_in
+from django_leasequeue.conf.settings import SETTINGS, Rule, WrongSetting
+from django_leasequeue.dedup import FLAGS
+from django_leasequeue.jobs.search import Search
+from django_leasequeue.models import Job
+from django_leasequeue.monitoring import Limits
+from django_leasequeue.states import FINAL
+from django_leasequeue.tasks.cron import Interval
+from django_leasequeue.tasks.job_spec import prepare_job
+from django_leasequeue.views import HealthView, MetricsView
+from tests import tasks
+
+seeded = settings(derandomize=True, database=None, max_examples=30)
+NUMERIC_TEXT = st.text("0123456789.,:-+_ eT٣", max_size=8)
+
+# --- Flags and lists
+
+TAKE_A_FLAG = {
+    **dict.fromkeys(FLAGS, lambda **flag: Dedup("a", ttl=1, **flag)),
+    "atomic": lambda **flag: task(**flag)(lambda context: None),
+    "takes_context": lambda **flag: task(**flag)(lambda context: None),
+    "dry_run": lambda **flag: Job.objects.prune(**flag),
+    "need_workers": Limits,
+    "schedules": testing.run_jobs,
+    "raises": testing.run_jobs,
+    "on_commit": lambda **flag: testing.capture_jobs(**flag).__enter__(),
+}
+
+
+@pytest.mark.parametrize("name", TAKE_A_FLAG)
+def test_a_string_is_no_flag(name):
+    for text in ("False", "0", ""):
+        with pytest.raises(TypeError, match=f"{name} must be True or False"):
+            TAKE_A_FLAG[name](**{name: text})
+
+
+def test_flags_with_one_reading_still_work():
+    dedup = Dedup("a", replace=1, rerun=0, extend=None)
+    assert dedup.replace and not dedup.rerun and not dedup.extend
+
+
+def test_limits_take_one_queue_and_timedeltas():
+    hour = timedelta(hours=1)
+    assert Limits(queues="mail", max_age=hour, window=hour) == Limits(
+        queues=("mail",), max_age=3600
+    )
+
+
+@pytest.mark.parametrize(
+    ("call", "message"),
+    [
+        (lambda: Limits(max_age="600"), "max_age must be a number"),
+        (lambda: Limits(max_late=float("nan")), "max_late must be at least 0"),
+        (lambda: Limits(max_failures=-1), "max_failures must be at least 0"),
+        (lambda: Limits(queues="a,b"), "can't be 'a,b'"),
+        (lambda: task(redact="a, b")(lambda **kwargs: None), r"\['a', 'b'\]"),
+        (lambda: Job.objects.all().force_release({"41": 1}), "must be an int"),
+        (lambda: testing.assert_dispatched(tasks.add, "12"), r"such as \['12'\]"),
+        (lambda: testing.assert_dispatched(tasks.add, times="1"), "must be an int"),
+        (lambda: testing.simulate_crash(times="1"), "must be an int"),
+    ],
+)
+def test_values_that_would_be_misread_are_refused(call, message):
+    with pytest.raises((TypeError, ValueError), match=message):
+        call()
+
+
+# --- Timestamps in place of durations
+
+
+@pytest.mark.parametrize("option", ["delay", "expires"])
+def test_a_timestamp_is_no_duration_of_a_dispatch(option):
+    def prepare(value):
+        return getattr(
+            prepare_job(tasks.add.using(**{option: value}).spec(1, 2)), option
+        )
+
+    timestamp = int(time.time()) + 60
+    with pytest.raises(ValueError, match=r"Unix timestamp or \d+ years from now"):
+        prepare(timestamp)
+    assert prepare(timedelta(seconds=timestamp)).total_seconds() == timestamp
+    assert prepare(10**9).total_seconds() == 10**9
+
+
+# --- The monitoring views
+
+
+def admits(token, header):
+    HealthView.as_view(token=token)
+    request = RequestFactory().get("/", headers={"Authorization": header})
+    return HealthView(token=token)._has_token(request)
+
+
+@seeded
+@given(st.text("aZ9+/=é", min_size=16, max_size=18), st.text(" \r\n\t", max_size=2))
+def test_white_space_around_a_token_is_ignored(token, padding):
+    sent = token.encode().decode("latin-1")  # as a server decodes UTF-8
+    configured = f"{padding}{token}{padding}"
+    assert admits(configured, f"Bearer {sent}")
+    for wrong in ("", sent[:-1], f"{sent}a", sent.swapcase() + "b"):
+        assert not admits(configured, f"Bearer {wrong}")
+
+
+@pytest.mark.parametrize(
+    ("view", "options", "message"),
+    [
+        (HealthView, {"token": " " * 20}, "at least 16"),
+        (HealthView, {"token": f"{'a' * 76}\n{'a' * 12}"}, "line break"),
+        (HealthView, {"database": "defualt"}, "not in DATABASES"),
+        (HealthView, {"limits": {"max_age": 600}}, "must be a Limits"),
+        (MetricsView, {"window": "60"}, "window must be seconds"),
+    ],
+)
+def test_unusable_options_of_a_view_fail_at_startup(view, options, message):
+    with pytest.raises(ImproperlyConfigured, match=message):
+        view.as_view(**options)
+
+
+# --- Properties of the smaller parsers
+
+
+@seeded
+@given(NUMERIC_TEXT | st.sampled_from(["False", "None", "shop.tasks"]))
+def test_no_setting_takes_a_string(text):
+    for key, setting in SETTINGS.items():
+        with pytest.raises(WrongSetting, match=key):
+            setting.read(key, text)
+
+
+@seeded
+@given(
+    st.dictionaries(
+        st.sampled_from(sorted(FINAL)),
+        st.tuples(st.none() | st.integers(0, 10**9), st.none() | st.integers(1, 10**9)),
+    )
+)
+def test_retention_keeps_age_and_count_of_each_status_apart(rules):
+    written = {
+        status.value: age if count is None else {"count": count, "age": age}
+        for status, (age, count) in rules.items()
+    }
+    expected = {status: Rule(*rule) for status, rule in rules.items()}
+    assert SETTINGS["RETENTION"].read("RETENTION", written) == expected
+
+
+@seeded
+@given(st.lists(st.tuples(st.integers(1, 10**9), st.integers(1, 10**9)), max_size=3))
+def test_rates_keep_their_limits_and_windows(rates):
+    written = [{"per": timedelta(seconds=per), "limit": limit} for limit, per in rates]
+    assert SETTINGS["RATE"].read("RATE", written) == tuple(rates)
+
+
+@seeded
+@given(NUMERIC_TEXT | st.integers(1, 10**9).map(str))
+def test_an_interval_is_plain_digits(text):
+    anchor = datetime.fromisoformat("2049-01-01T00:00Z")
+    if not (text.strip("0") and set(text) <= set("0123456789")):
+        with pytest.raises(ValueError, match="whole number of seconds"):
+            Interval(text, anchor)
+        return
+    tick = next(Interval(text, anchor).after(anchor))
+    assert (tick - anchor).total_seconds() == int(every(seconds=int(text)).text)
+
+
+@seeded
+@given(
+    st.lists(st.sampled_from(["{", "}", "{a}", "{b}", "{a.b}", "{}", "x"]), min_size=1)
+)
+def test_a_key_that_passes_the_check_can_be_filled_in(parts):
+    key, parameters = Concurrency("".join(parts[:5])), signature(lambda a: None)
+    try:
+        check_format("task", key, parameters)
+    except ValueError:
+        return
+    assert filled_in(key, "task", parameters, [7], {}).key == key.key.format(a=7)
+
+
+@seeded
+@given(
+    st.datetimes(datetime(1970, 1, 1), datetime(9998, 1, 1)),  # noqa: DTZ001
+    st.sampled_from(list(job_search.UNITS)),
+    NUMERIC_TEXT,
+)
+def test_a_period_has_exactly_one_spelling(instant, unit, junk):
+    period = job_search.of(instant, unit)
+    assert job_search.Period.parse(str(period)) == period
+    assert period.start <= instant < period.end
+    try:
+        other = job_search.Period.parse(f"{period}{junk}")
+    except ValueError:
+        return
+    assert str(other) == f"{period}{junk}"
+
+
+@seeded
+@given(
+    st.dictionaries(st.integers(1, 2**63 - 1), st.integers(0, 99), min_size=1),
+    NUMERIC_TEXT,
+)
+def test_ids_and_claims_of_an_admin_form_round_trip(claims, junk):
+    ids = ",".join(map(str, claims))
+    assert job_actions.parse_ids(ids, len(claims)) == sorted(claims)
+    assert job_actions.claims(",".join(f"{a}:{b}" for a, b in claims.items())) == claims
+    with pytest.raises(BadRequest):
+        job_actions.parse_ids(f"{ids},{junk}.", 1000)
+
+
+@seeded
+@given(
+    st.lists(st.text("abé_", min_size=1, max_size=3), min_size=1, max_size=3),
+    st.integers() | st.text("ab:é", min_size=1, max_size=4),
+)
+def test_a_search_by_argument_matches_that_value_only(path, value):
+    def nested(leaf):
+        for key in reversed(path):
+            leaf = {key: leaf}
+        return leaf
+
+    search = Search(f" args.{'.'.join(path)}: {value} ", in_arguments=True)
+    assert search._is_in(nested(value)) and search._is_in(nested([None, value]))
+    assert not search._is_in(nested(f"{value}0"))
+    assert not search._is_in({"other": nested(value)})
