@@ -13,6 +13,7 @@ from django.utils import translation
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.management.commands import checkjobs
 from django_leasequeue.models import Schedule
+from django_leasequeue.monitoring import figures
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.database import TimeLimit
 from tests.factories import JobFactory, make_worker
@@ -161,3 +162,10 @@ def test_a_database_that_can_not_be_asked(check):
     JobFactory(queue="mail")
     assert check("--database=other")[0] == 0
     assert check("--database=default")[0] == 1
+
+
+def test_one_queue_as_a_string_is_not_split_into_letters():
+    JobFactory(queue="mail", run_at=DatabaseNow(-3600))
+    assert [queue.name for queue in figures("default", only="mail").queues] == ["mail"]
+    with pytest.raises(CommandError, match="1 problem"):
+        call_command("checkjobs", queue="mail", no_worker_needed=True, verbosity=0)

@@ -1,6 +1,7 @@
 """A schedule that is probably a mistake keeps running, and whoever stores or lists it is warned."""
 
 import json
+import time
 
 import pytest
 from django.core.management import call_command
@@ -40,6 +41,11 @@ def test_the_command_reports_start_and_end(capsys):
     )
     out = capsys.readouterr().out
     assert "Starts: 2049-07-01 00:00:00" in out and "Ends: 2049-07-02 18:30:00" in out
+
+
+def test_a_stored_expiry_that_looks_like_a_timestamp_still_makes_jobs():
+    tick(a_schedule(ago=STEP + HALF, options={"expires": time.time()}))
+    assert Job.objects.get().expires_at is not None
 
 
 def test_a_stored_dedup_flag_that_is_a_string_still_makes_jobs(capsys):

@@ -493,6 +493,7 @@ def test_changes_and_mails_are_seen():
     with pytest.raises(AssertionError, match="pid was 2, is 3"):
         assert_idempotent(count_up)
     assert_idempotent(count_up, ignore=["tests.Effect.pid"])
+    assert_idempotent(count_up, ignore="tests.Effect.pid")
     with pytest.raises(AssertionError, match="mail 1 is new"):
         assert_idempotent(send)
 

@@ -10,8 +10,9 @@ import pytest
 from django.core import checks as django_checks
 from django.core.management import get_commands
 from django.db.utils import ConnectionHandler
+from django.utils import translation
 
-from django_leasequeue import Concurrency, Dedup
+from django_leasequeue import Concurrency, Dedup, cron
 from django_leasequeue.checks import (
     check_commands,
     check_immediate,
@@ -319,6 +320,14 @@ def test_w206_a_key_of_its_own_in_a_queue_with_a_limit(settings):
     ):
         with registered(print, **options):
             assert tasks.check_limits() == []
+
+
+def test_w210_names_the_schedule_in_english():
+    rule = cron("*/90 * * * *", name="sync")
+    with registered(lambda: None, schedule=rule), translation.override("de"):
+        [message] = [one for one in tasks.check_cron_lines() if "'sync'" in one.msg]
+    assert message.id == "leasequeue.W210"
+    assert message.hint.endswith("use every().")
 
 
 def test_w207_a_dedup_id_that_reads_like_a_format():

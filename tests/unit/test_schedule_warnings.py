@@ -4,15 +4,12 @@ from datetime import UTC, datetime
 from itertools import islice, pairwise
 
 import pytest
-from django.utils import translation
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_leasequeue import cron
-from django_leasequeue.checks.tasks import check_cron_lines
 from django_leasequeue.tasks.cron import CronLine
 from django_leasequeue.tasks.schedule_warnings import schedule_warnings
-from tests.task_runs import registered
 
 seeded = settings(derandomize=True, database=None, max_examples=60)
 
@@ -77,11 +74,3 @@ def test_a_step_has_a_warning_unless_it_is_the_usual_interval(field, step):
 def test_a_broken_stored_line_raises_nothing(fields):
     warnings = schedule_warnings("cron", " ".join(fields), {"dedup": fields})
     assert all("%(" not in warning for warning in warnings)
-
-
-def test_w210_names_the_schedule_in_english():
-    rule = cron("*/90 * * * *", name="sync")
-    with registered(lambda: None, schedule=rule), translation.override("de"):
-        [message] = [one for one in check_cron_lines() if "'sync'" in one.msg]
-    assert message.id == "leasequeue.W210"
-    assert message.hint.endswith("use every().")
