@@ -15,6 +15,7 @@ ADMIN = "/admin/"
 BACKSTAGE = pytest.mark.urls("tests.browser.custom_admin_site")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("root", "each"),
     [

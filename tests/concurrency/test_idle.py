@@ -82,6 +82,7 @@ def test_a_delayed_job_starts_when_it_is_due(idle):
     assert values["started_at"] >= values["run_at"]
 
 
+@pytest.mark.slow
 def test_a_retry_by_hand_wakes_it(idle):
     """An update of the row, by whatever program, that makes a job due."""
     process = idle()
@@ -91,6 +92,7 @@ def test_a_retry_by_hand_wakes_it(idle):
     runs(process, job)
 
 
+@pytest.mark.slow
 def test_a_change_of_the_queue_wakes_it(idle):
     """Of a job that was due before, in a queue that the worker does not take."""
     process = idle("--queues=default")
@@ -103,6 +105,7 @@ def test_a_change_of_the_queue_wakes_it(idle):
     runs(process, job)
 
 
+@pytest.mark.slow
 def test_a_resume_wakes_it(idle):
     """Nothing of the job itself has changed."""
     process = idle()
@@ -116,6 +119,7 @@ def test_a_resume_wakes_it(idle):
     runs(process, job)
 
 
+@pytest.mark.slow
 def test_without_notify_no_worker_listens(worker_process):
     if connection.vendor != "postgresql":
         pytest.skip("no other database tells")
@@ -154,6 +158,7 @@ def test_a_killed_worker_waits_no_longer(idle):
     eventually(lambda: not holders())
 
 
+@pytest.mark.slow
 def test_two_idle_workers_share_what_comes(idle):
     first, second = idle(), idle()
     jobs = [add.dispatch(number, 2).job for number in range(20)]

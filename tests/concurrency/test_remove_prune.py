@@ -297,6 +297,7 @@ def _told_taken(dedup_id):
 # --- All at once
 
 
+@pytest.mark.slow
 def test_a_storm_on_three_ids_whose_jobs_are_not_kept(settings):
     """Dispatchers, workers and prunes: no error, and one run for each job that was added."""
     settings.LEASEQUEUE = {"RETENTION": 0}

@@ -115,6 +115,7 @@ def claims_by_pid(announcement, number):
     return {announcement.wait().split()[0] for _ in range(number)}
 
 
+@pytest.mark.slow
 def test_nothing_is_claimed_ahead_of_slow_jobs(worker_process, announcement):
     """A second worker that is idle gets the next slow job, and no other had it before."""
     first = worker_process("--threads=1", settings=SETTINGS)
@@ -132,6 +133,7 @@ def test_nothing_is_claimed_ahead_of_slow_jobs(worker_process, announcement):
     assert first.is_running
 
 
+@pytest.mark.slow
 def test_what_was_claimed_ahead_of_a_slow_job_is_soon_for_others(
     worker_process, announcement
 ):

@@ -129,6 +129,7 @@ except CommandError as error:
     assert "there are 60 orders, not 61" in done.stdout
 
 
+@pytest.mark.slow
 def test_a_stopped_demo_takes_its_worker_along(shop):
     """In a terminal, which sees colours until then."""
     shop["TERM"] = "xterm-256color"

@@ -117,6 +117,7 @@ def test_nothing_is_renewed_for_a_child_that_is_stopped(worker_process, announce
     assert process.wait() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["3600", "back and forth"])
 def test_047_a_clock_that_is_wrong_changes_nothing(worker_process, announcement, step):
     """No live lease is taken for over and no orphan is overlooked: see apps.step_clock."""

@@ -32,6 +32,7 @@ def assert_ran_once(job):
     assert (values["status"], *ran) == (Status.SUCCEEDED, 1, 0)
 
 
+@pytest.mark.slow
 def test_what_two_children_end_at_once(worker):
     """Groups of short jobs, whose last ones end in whichever child: each is followed once."""
     jobs = []
@@ -47,6 +48,7 @@ def test_what_two_children_end_at_once(worker):
         assert_ran_once(job)
 
 
+@pytest.mark.slow
 def test_a_last_job_that_kills_its_worker(worker, announcement):
     """Once it is stopped as the poison it is, its group is done."""
     tasks.announce_then_wait.using(group="g").dispatch(announcement.path)
@@ -93,6 +95,7 @@ def test_an_idle_worker_runs_it_soon_after_a_cancel_by_hand(worker):
     assert Job.objects.get(pk=job.pk).wait(DEADLINE) == 3
 
 
+@pytest.mark.slow
 def test_two_children_drain_chains_that_a_dead_worker_has_begun(worker):
     """That one has stored the first outcomes, and never looked for their followers."""
     spec = tasks.add.spec(1, 2)

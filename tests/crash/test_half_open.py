@@ -80,6 +80,7 @@ def test_a_run_is_told_that_its_lease_can_not_be_known(through_a_proxy, announce
     end(process)
 
 
+@pytest.mark.slow
 def test_a_worker_starts_on_a_dead_line_and_works_once_it_is_not(worker_process):
     """What it asks the database before it starts is not waited for without end, either."""
     with proxied() as (proxy, environment):

@@ -95,6 +95,7 @@ def test_062_hundreds_that_were_claimed_ahead_of_it_never_notice(
     assert process.wait() == 0
 
 
+@pytest.mark.slow
 def test_four_lost_nodes_do_not_fail_a_healthy_long_job(worker, announcement):
     jobs = [
         tasks.announce_then_wait.dispatch(announcement.path, word).job for word in "ab"
@@ -135,6 +136,7 @@ def test_without_a_process_for_it_a_job_waits_until_it_is_alone(
     assert process.wait() == 0
 
 
+@pytest.mark.slow
 def test_153_children_that_die_at_once_are_started_ever_more_slowly(worker_process):
     settings = {"TASK_MODULES": ["tests.dying_at_import"]}
     process = worker_process(settings=settings)

@@ -88,6 +88,7 @@ def test_an_outcome_is_kept_until_it_can_be_written(
     end(process)
 
 
+@pytest.mark.slow
 def test_a_run_that_can_not_be_renewed_is_told_in_time_and_run_again(
     worker_process, own_server, failover, announcement
 ):

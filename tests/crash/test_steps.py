@@ -75,6 +75,7 @@ def test_a_child_killed_between_two_steps_resumes_at_the_second(
     stop(process)
 
 
+@pytest.mark.slow
 def test_when_all_are_killed_the_next_worker_resumes_at_the_second(
     worker, announcement
 ):

@@ -268,6 +268,7 @@ def test_a_level_for_one_transaction_alone(dispatch):
         other.commit()
 
 
+@pytest.mark.slow
 @levels
 def test_outside_a_transaction_the_level_makes_no_difference(
     level, snapshot, monkeypatch

@@ -76,6 +76,7 @@ def test_182_no_migration_is_missing():
     call_command("makemigrations", APP, check_changes=True, dry_run=True, verbosity=0)
 
 
+@pytest.mark.slow
 @changes_tables  # that no transaction of this process keeps the other one out
 @pytest.mark.parametrize("auto", ["AutoField", "SmallAutoField", "BigAutoField"])
 def test_no_migration_is_missing_in_other_projects(tmp_path, auto):
@@ -343,6 +344,7 @@ def test_182_and_187_each_step_with_rows():
         ] == [job.pk]
 
 
+@pytest.mark.slow
 @changes_tables
 def test_184_migrate_where_the_router_leads():
     """A project with an empty default database: the tables come to be on the other one."""

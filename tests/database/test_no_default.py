@@ -36,6 +36,7 @@ def test_verbs(routed):
     assert done.stdout == "done\n", done.stderr
 
 
+@pytest.mark.slow
 @routed
 def test_worker(routed, worker_process):
     """So does the worker, which is told the alias unless a router says it."""

@@ -368,6 +368,7 @@ def test_a_drain_ends_only_when_all_children_are_done(worker_process, tmp_path):
         assert len(shut.runs()) == 2
 
 
+@pytest.mark.slow
 def test_a_drain_ends_if_its_children_can_not_start(drain, tmp_path):
     (tmp_path / "broken_tasks.py").write_text("import no_such_module\n")
     # Without the checks, which would have refused to start.
@@ -533,6 +534,7 @@ def test_079_072_bad_jobs_end_neither_the_worker_nor_the_good_ones(drain):
     assert "was lost" not in output
 
 
+@pytest.mark.slow
 def test_062_jobs_that_end_their_process_are_stopped_and_the_others_run(drain):
     droppers = [worker_tasks.drop_dead.dispatch(code).job for code in (7, 0)]
     good = [tasks.add.dispatch(n, 1).job for n in range(5)]
@@ -651,6 +653,7 @@ def test_102_threads_close_their_connections(drain_here, monkeypatch):
 # --- Other ways to start it
 
 
+@pytest.mark.slow
 def test_it_works_beside_django_extensions(drain, tmp_path):
     """Its runjobs shadows ours; children are started by module, never by command name."""
     commands = tmp_path / "django_extensions" / "management" / "commands"
@@ -730,6 +733,7 @@ def test_151_changed_code_is_used_at_once(worker_process, tmp_path):
     assert process.wait() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["spawn", "forkserver", "fork"])
 def test_154_a_task_may_start_processes(worker_process, method):
     """Its process is a module that can be imported once more, whatever the start method."""

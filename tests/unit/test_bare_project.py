@@ -146,6 +146,7 @@ def test_a_fresh_project(run, python, tmp_path):
     assert "leasequeue/admin." in pages
 
 
+@pytest.mark.slow
 def test_the_example_project(run, tmp_path):
     """Its own tests pass, by the package as it is installed."""
     shutil.copytree(
