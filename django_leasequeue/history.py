@@ -342,6 +342,8 @@ def _released(data: dict[str, Any]) -> str:
                 "Given back: %(worker)s was killed because another of its jobs did not stop at "
                 "its time limit."
             )
+        case changes.WORKER_STALLED:
+            sentence = _("Given back: %(worker)s had stalled and was replaced.")
         case changes.LEASE_LOST:
             sentence = _(
                 "Given back by %(worker)s, which could no longer be sure of its lease."

@@ -27,6 +27,7 @@ from django_leasequeue.admin import display
 from django_leasequeue.admin.base import HAS_LIST_OF_CRUMBS, Links, ReadOnlyAdmin, may
 from django_leasequeue.admin.charts import Kind, chart
 from django_leasequeue.admin.queues import ask_for_reason
+from django_leasequeue.admin.workers import STATES
 from django_leasequeue.clock import local_time, span
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.monitoring import (
@@ -321,8 +322,8 @@ def _workers(
         {
             "name": worker.name,
             "url": links.page(Worker, worker.pk),
-            "state": "live" if worker.is_live else "silent",
-            "label": _("live") if worker.is_live else _("dead or cut off"),
+            "state": worker.state,
+            "label": STATES[worker.state],
             "seen": _("%(span)s ago") % {"span": span(worker.unseen)},
             "queues": display.names(worker.queues),
             **_jobs(runs.get(worker.name, []), links),

@@ -18,26 +18,29 @@ from django_leasequeue.admin.display import group
 from django_leasequeue.admin.job_filters import ExactFilter
 from django_leasequeue.jobs.queues import accepts
 from django_leasequeue.models import Job, Worker
-from django_leasequeue.models.worker import LIVE_FOR
+from django_leasequeue.models.worker import worker_state
 from django_leasequeue.states import Status
 
 # Running jobs that a worker's page lists.
 MOST_JOBS = 100
 QUEUES = display.column(Worker, "queues", display.names)
+STATES = {"live": _("live"), "stalled": _("stalled"), "silent": _("dead or cut off")}
 
 
 class StateFilter(admin.SimpleListFilter):
-    """Workers that are live, or silent."""
+    """Workers that are live, stalled or silent."""
 
     title = _("state")
     parameter_name = "state"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        return [("live", _("live")), ("silent", _("dead or cut off"))]
+        return list(STATES.items())
 
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
         if self.value() is None:
             return queryset
+        if self.value() == "stalled":
+            return queryset.stalled()
         return queryset.live() if self.value() == "live" else queryset.silent()
 
 
@@ -61,14 +64,24 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     list_display = ("name", "state", "last_seen", QUEUES, "host", "pid", "age")
     list_filter = (StateFilter, TakesFilter)
-    listed_fields = ("name", "host", "pid", "queues", "started_at", "last_seen_at")
+    listed_fields = (
+        "name",
+        "host",
+        "pid",
+        "queues",
+        "started_at",
+        "last_seen_at",
+        "stalled_at",
+    )
     sortable_by = ("name",)
 
     fieldsets = (
         group(None, "name", ("state", "host", "pid")),
         group(
             _("Times"),
-            display.columns(Worker, clock.local_time, "started_at", "last_seen_at"),
+            display.columns(
+                Worker, clock.local_time, "started_at", "last_seen_at", "stalled_at"
+            ),
         ),
         group(
             _("What it runs"),
@@ -111,9 +124,9 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("state"))
     def state(self, worker: Any) -> Any:
-        """Whether it was seen in the last minute."""
+        """Whether it is live, stalled, or was not seen for a minute."""
         unseen = (worker.read_at - worker.last_seen_at).total_seconds()
-        return _("live") if unseen < LIVE_FOR else _("dead or cut off")
+        return STATES[worker_state(worker.last_seen_at, worker.stalled_at, unseen)]
 
     @admin.display(description=_("age"))
     def age(self, worker: Any) -> str:

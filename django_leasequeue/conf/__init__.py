@@ -95,6 +95,8 @@ class Conf:
     keep_connections = _Project[bool]("KEEP_CONNECTIONS")
     # How many seconds running jobs have left after a first SIGTERM.
     shutdown_timeout = _Project[float]("SHUTDOWN_TIMEOUT")
+    # After how many seconds without progress a worker has stalled; None to never check.
+    stall_timeout = _Project[float | None]("STALL_TIMEOUT")
     # Whether PostgreSQL is to wake workers.
     notify = _Project[bool]("NOTIFY")
     # How many seconds an idle worker waits between looks for jobs, if nothing wakes it.

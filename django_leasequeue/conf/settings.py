@@ -48,12 +48,13 @@ class Duration:
 
 @dataclass(frozen=True, slots=True)
 class TimeLimit:
-    """A duration of more than 0; None for no limit."""
+    """A duration of more than 0, and at least `minimum`; None for no limit."""
 
-    default: None = None
+    default: float | None = None
+    minimum: float = 0
 
     def read(self, where: str, value: Any) -> float | None:
-        limit = None if value is None else Duration(0).read(where, value)
+        limit = None if value is None else Duration(0, self.minimum).read(where, value)
         if limit == 0:
             message = f"{where} must be more than 0 seconds."
             raise WrongSetting("E004", message, "Use None for no limit.")
@@ -282,6 +283,9 @@ SETTINGS: dict[str, Setting] = {
     "KEEP_CONNECTIONS": Flag(True),
     # Kubernetes and Heroku kill 30 s after SIGTERM; five are left for giving jobs back.
     "SHUTDOWN_TIMEOUT": Duration(25.0),
+    # A step of the worker's own code takes milliseconds, apart from database calls, which get
+    # more time. A tenth of the lease: a stall costs far less than a worker that vanishes.
+    "STALL_TIMEOUT": TimeLimit(30.0, minimum=1.0),
     # Off for a transaction pooler, which shares its sessions among its clients.
     "NOTIFY": Flag(True),
     # So short that a person who waits for a job doesn't notice. Five reads of a few index entries

@@ -464,6 +464,7 @@ CHANGED = "changed"
 RELEASED = "released"
 WORKER_STOPS = "worker_stops"
 NEIGHBOUR_TIMEOUT = "neighbour_timeout"
+WORKER_STALLED = "worker_stalled"
 LEASE_LOST = "lease_lost"
 BY_HAND = "by_hand"
 
@@ -553,6 +554,11 @@ def why_result_not_stored(events: Any, round: int) -> str:
         if entry["kind"] == RESULT_NOT_STORED and entry.get("round") == round:
             return str(entry.get("reason", ""))
     return ""
+
+
+def had_stalled_worker(events: Any) -> bool:
+    """Whether a job was ever released because its worker stalled. `events`: its row's column."""
+    return any(entry.get("why") == WORKER_STALLED for entry in read(events))
 
 
 def ended_by_expiry(events: Any) -> bool:

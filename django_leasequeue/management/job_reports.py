@@ -478,9 +478,12 @@ def show_stats(console: Console) -> str | None:
         console.screen.text("No job waits or runs.")
     console.screen.gap()
     live = sum(worker.is_live for worker in found.workers)
-    silent = len(found.workers) - live + found.more_workers
+    stalled = sum(worker.state == "stalled" for worker in found.workers)
+    silent = len(found.workers) - live - stalled + found.more_workers
     unseen = f"{silent} not seen for a minute" if silent else ""
-    counts = "; ".join(filter(None, (f"{live} live", unseen)))
+    counts = "; ".join(
+        filter(None, (f"{live} live", f"{stalled} stalled" if stalled else "", unseen))
+    )
     console.screen.text(f"Workers: {counts}.")
     total = plural(found.failed, "job")
     if found.failed_more:
@@ -585,7 +588,7 @@ def _worker_cells(worker: WorkerFigures, running: int) -> tuple[Any, ...]:
     up = (worker.last_seen_at - worker.started_at).total_seconds()
     return (
         worker.name,
-        "live" if worker.is_live else "silent",
+        worker.state,
         f"{span(worker.unseen)} ago",
         running,
         _names(worker.queues),

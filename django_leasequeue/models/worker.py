@@ -1,5 +1,6 @@
 """Tables about workers: Worker (live ones), Duty (work for one of them), and their counts."""
 
+from datetime import datetime
 from typing import TYPE_CHECKING, ClassVar, Self
 from uuid import uuid4
 
@@ -80,21 +81,41 @@ class RunCount(models.Model):
 
 # Seconds after its last heartbeat for which a worker counts as live: six of its beats.
 LIVE_FOR = 60.0
+# A worker that recovers from a stall is seen again after it.
+_IS_STALLED = models.Q(
+    stalled_at__isnull=False, stalled_at__gte=models.F("last_seen_at")
+)
 
 
 class WorkerQuerySet(models.QuerySet["Worker"]):
-    """Workers, live or silent."""
+    """Workers: live, silent or stalled."""
 
     def live(self) -> Self:
-        """Return the workers that were seen in the last minute."""
-        return self.filter(last_seen_at__gt=db.DatabaseNow(-LIVE_FOR))
+        """Return the workers that were seen in the last minute and have not stalled."""
+        return self.filter(~_IS_STALLED, last_seen_at__gt=db.DatabaseNow(-LIVE_FOR))
 
     def silent(self) -> Self:
         """Return the workers not seen for a minute: dead, frozen, or cut off from the database.
 
         A worker that stops in the normal way removes its row; other rows are kept for a day.
         """
-        return self.filter(last_seen_at__lte=db.DatabaseNow(-LIVE_FOR))
+        return self.filter(~_IS_STALLED, last_seen_at__lte=db.DatabaseNow(-LIVE_FOR))
+
+    def stalled(self) -> Self:
+        """Return the workers that stopped claiming or storing outcomes, and did not recover.
+
+        Their rows are kept for a day, even after a supervisor has replaced them.
+        """
+        return self.filter(_IS_STALLED)
+
+
+def worker_state(
+    last_seen_at: datetime, stalled_at: datetime | None, unseen: float
+) -> str:
+    """Return "live", "silent" or "stalled" for a worker that was last seen `unseen` seconds ago."""
+    if stalled_at is not None and stalled_at >= last_seen_at:
+        return "stalled"
+    return "live" if unseen < LIVE_FOR else "silent"
 
 
 if TYPE_CHECKING:  # see managers.JobManager
@@ -121,6 +142,8 @@ class Worker(models.Model):
     versions = JSONTextField(_("versions"), default=dict)
     started_at = UTCDateTimeField(_("started at"))
     last_seen_at = UTCDateTimeField(_("last seen at"), db_index=True)
+    # When it was last found stalled; null if never. `last_seen_at` stands still meanwhile.
+    stalled_at = UTCDateTimeField(_("stalled at"), null=True)
 
     objects: ClassVar[WorkerManager] = WorkerManager()
 

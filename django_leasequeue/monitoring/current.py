@@ -19,7 +19,7 @@ from django_leasequeue.jobs import scheduled
 from django_leasequeue.jobs.queues import accepts
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.models.job import GroupWait
-from django_leasequeue.models.worker import LIVE_FOR
+from django_leasequeue.models.worker import LIVE_FOR, worker_state
 from django_leasequeue.monitoring.trends import AsDict, Failures, look_at_failures
 from django_leasequeue.states import (
     AWAITS_JOBS,
@@ -42,6 +42,8 @@ MOST_RUNNING = 1000
 MOST_SCHEDULES = 1000
 # Seconds after which a tick that no worker has dealt with is called overdue.
 LATE = 60.0
+# Seconds for which a stall is reported: long enough for a probe that runs every five minutes.
+REPORT_STALL_FOR = 600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +76,10 @@ class QueueFigures(AsDict):
 
 @dataclass(frozen=True, slots=True)
 class WorkerFigures(AsDict):
-    """One worker process. `unseen`: seconds since it was last seen."""
+    """One worker process. `unseen`: seconds since it was last seen.
+
+    `stalled_at`: when it was last found stalled, or None. `since_stall`: how many seconds ago.
+    """
 
     pk: int
     name: str
@@ -86,11 +91,23 @@ class WorkerFigures(AsDict):
     started_at: datetime
     last_seen_at: datetime
     unseen: float
+    stalled_at: datetime | None = None
+    since_stall: float | None = None
+
+    @property
+    def state(self) -> str:
+        """One of "live", "silent" (not seen for a minute) and "stalled"."""
+        return worker_state(self.last_seen_at, self.stalled_at, self.unseen)
 
     @property
     def is_live(self) -> bool:
-        """Whether it was seen in the last minute."""
-        return self.unseen < LIVE_FOR
+        """Whether it was seen in the last minute and is not stalled."""
+        return self.state == "live"
+
+    @property
+    def stalled_recently(self) -> bool:
+        """Whether it was stalled in the last ten minutes, even if it has recovered."""
+        return self.since_stall is not None and self.since_stall < REPORT_STALL_FOR
 
     def takes(self, queue: str) -> bool:
         """Whether it takes jobs of this queue."""
@@ -98,7 +115,7 @@ class WorkerFigures(AsDict):
 
     def as_dict(self) -> dict[str, Any]:
         """Return a JSON-serializable dict."""
-        return {**AsDict.as_dict(self), "live": self.is_live}
+        return {**AsDict.as_dict(self), "live": self.is_live, "state": self.state}
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +183,7 @@ def figures(
     found, more_workers = look_at_workers(using, MOST_WORKERS)
     live = [worker for worker in found if worker.is_live]
     looked = queues(using, live, only, most)
-    silent = {worker.name for worker in found if not worker.is_live}
+    silent = {worker.name for worker in found if worker.state == "silent"}
     silent.update(job.worker for job in looked.running if job.lease_past)
     stranded = Counter(job.worker for job in looked.running if job.worker in silent)
     failed, more_failures = look_at_failures(using, window, only)
@@ -414,16 +431,22 @@ def look_at_workers(
     found = _read(rows[:most])
     if most is None or len(found) < most:
         return found, 0
-    if all(worker.is_live for worker in found):
-        found = _read(rows.live())
+    is_recent = Q(last_seen_at__gt=db.DatabaseNow(-LIVE_FOR))
+    is_recent |= Q(stalled_at__gt=db.DatabaseNow(-REPORT_STALL_FOR))
+    if all(worker.unseen < LIVE_FOR for worker in found):
+        found = _read(rows.filter(is_recent))
     return found, max(0, rows.count() - len(found))
 
 
 def _read(rows: QuerySet[Any]) -> list[WorkerFigures]:
-    names = [one.name for one in fields(WorkerFigures) if one.name != "unseen"]
+    computed = ("unseen", "since_stall")
+    names = [one.name for one in fields(WorkerFigures) if one.name not in computed]
     found = []
     for values in rows.values(*names, "now"):
-        unseen = (values.pop("now") - values["last_seen_at"]).total_seconds()
+        now = values.pop("now")
+        unseen = (now - values["last_seen_at"]).total_seconds()
+        if values["stalled_at"] is not None:
+            values["since_stall"] = (now - values["stalled_at"]).total_seconds()
         found.append(WorkerFigures(**values, unseen=unseen))
     return sorted(found, key=lambda worker: worker.name)
 

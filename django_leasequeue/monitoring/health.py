@@ -52,7 +52,7 @@ class Limits:
     - `max_failures`: jobs that may have failed permanently in the last `window` seconds.
     - `max_silent`: workers that may have disappeared without a clean shutdown in the last day.
     - `queues`: check only these queues; () means all.
-    - `host`: a host that must have a live worker.
+    - `host`: a host that must have a live worker. Stalls are then only warnings.
     - `need_workers`: whether each queue with ready jobs must have a live worker that takes it.
     """
 
@@ -86,9 +86,10 @@ class Limits:
 class Problem(AsDict):
     """A problem found by a health check.
 
-    `kind`: "age", "stuck", "schedule", "failures", "silent", "host", "workers" or "read_only".
-    If there are very many of a kind, the last one says in `data["further"]` how many were omitted.
-    The kinds of warnings are "stranded", "no_worker", "paused" and "blocked".
+    `kind`: "age", "stuck", "schedule", "failures", "silent", "stalled", "host", "workers" or
+    "read_only". If there are very many of a kind, the last one says in `data["further"]` how many
+    were omitted. The kinds of warnings are "stranded", "no_worker", "paused" and "blocked", and
+    with `Limits.host` also "stalled".
     """
 
     kind: str
@@ -136,8 +137,11 @@ def judged(found: Figures, limits: Limits) -> Health:
 
     Sends further queries for stuck jobs, for late schedules, and for failures if they are limited.
     """
-    checks = (_read_only, _ages, _stuck, _unattended, _late, _failing, _silent, _host)
-    cautions = (_stranded, _no_worker, _paused, _blocked)
+    checks = [_read_only, _ages, _stuck, _unattended, _late, _failing, _silent, _host]
+    cautions = [_stranded, _no_worker, _paused, _blocked]
+    # A liveness probe must not restart a worker that has replaced its child, or one of another
+    # host. While a host has only stalled workers, _host() fails.
+    (checks if limits.host is None else cautions).append(_stalled)
     return Health(
         found,
         [one for check in checks for one in _cut(check(found, limits))],
@@ -271,7 +275,7 @@ def _failing(found: Figures, limits: Limits) -> Iterator[Problem]:
 
 
 def _silent(found: Figures, limits: Limits) -> Iterator[Problem]:
-    silent = [worker.name for worker in found.workers if not worker.is_live]
+    silent = [worker.name for worker in found.workers if worker.state == "silent"]
     count = len(silent) + found.more_workers
     if limits.max_silent is None or count <= limits.max_silent:
         return
@@ -283,6 +287,20 @@ def _silent(found: Figures, limits: Limits) -> Iterator[Problem]:
     data = {"workers": silent[:50], "count": count, "limit": limits.max_silent}
     names = ", ".join([*silent[:5], *(["…"] if count > 5 else [])])
     yield _problem("silent", sentence, data, names=names)
+
+
+def _stalled(found: Figures, limits: Limits) -> Iterator[Problem]:
+    for worker in found.workers:
+        is_judged = not limits.queues or any(map(worker.takes, limits.queues))
+        if is_judged and worker.stalled_recently:
+            sentence = _(
+                "Worker %(worker)r was stalled %(span)s ago: it had stopped claiming jobs or "
+                "storing outcomes. The log has the stacks of its threads."
+            )
+            data = {"worker": worker.name, "since": worker.since_stall}
+            yield _problem(
+                "stalled", sentence, data, span=span(worker.since_stall or 0)
+            )
 
 
 def _host(found: Figures, limits: Limits) -> Iterator[Problem]:

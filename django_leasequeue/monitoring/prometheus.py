@@ -53,9 +53,14 @@ class _QueueCollector(Collector):
         yield _gauge(
             "live_workers", "Worker processes seen in the last minute.", len(live)
         )
-        silent = len(workers) - len(live) + more
+        silent = sum(worker.state == "silent" for worker in workers) + more
         yield _gauge(
             "silent_workers", "Worker processes that vanished in the last day.", silent
+        )
+        yield _gauge(
+            "stalled_workers",
+            "Worker processes that were stalled in the last ten minutes.",
+            sum(worker.stalled_recently for worker in workers),
         )
         yield _gauge(
             "database_writable",

@@ -12,6 +12,7 @@ import threading
 import time
 from concurrent.futures import Future, wait
 from dataclasses import replace
+from functools import partial
 from operator import index
 from typing import Any
 from uuid import UUID
@@ -39,6 +40,7 @@ from django_leasequeue.states import (
 )
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import output
+from django_leasequeue.worker.child import watchdog
 from django_leasequeue.worker.child.claimer import Claims
 from django_leasequeue.worker.child.loop import Loop
 from django_leasequeue.worker.child.runs import HeldRuns
@@ -46,6 +48,7 @@ from django_leasequeue.worker.database import IN_TRANSACTION, TimeLimit
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.log import RELEASED, logger
 from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.progress import all_watched
 from django_leasequeue.worker.run import middleware
 from django_leasequeue.worker.supervisor.keeper import (
     Heartbeat,
@@ -112,12 +115,22 @@ class InProcess:
             self._keeper.start()
             logger.info("Worker %s runs jobs in this process.", name)
             try:
-                left = self._work()
+                with self._watchdog():
+                    left = self._work()
             finally:
                 self._keeper.give_back(None, None)
                 self.database_answers = self._keeper.close(GIVING_BACK)
             logger.info("Worker %s has stopped: %s.", name, self.stop.why or "done")
         return left
+
+    def _watchdog(self) -> contextlib.AbstractContextManager[None]:
+        """Return a block in which stalls are logged, and shown in the worker's row."""
+        if self._heartbeat is None:
+            return contextlib.nullcontext()
+        changed = partial(self._heartbeat.set_stalled, self.name)
+        report = watchdog.LogStalls(self.name, changed)
+        # An earlier worker in this process may have left threads behind.
+        return watchdog.watching(self._options.database, report, ignored=all_watched())
 
     def _work(self) -> int:
         """Run the loop; return how many jobs and callbacks still ran.

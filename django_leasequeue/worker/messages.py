@@ -3,21 +3,25 @@
 SupervisorLink is what a process that runs jobs reports to the keeper of its leases. In a child
 it is PipeToSupervisor; with --in-process the keeper is a thread of the same process. Messages
 are JSON objects, one a line, over a pipe in each direction. Which jobs a child has called stands
-in memory that both share, so that it is known whatever ends the child: see StartedJobs.
+in memory that both share, so that it is known whatever ends the child: see StartedJobs. A stalled
+child may be unable to use its pipe, so its watchdog reports through a WatchdogFile.
 
 A supervisor starts its next child from the files of a newer release if they were installed
 meanwhile. So messages keep their names and keys, and the memory its layout.
 """
 
+import contextlib
 import json
 import mmap
 import os
 import select
+import signal
 import struct
 import tempfile
 import threading
 from collections import deque
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Any, Protocol
 from uuid import UUID
 
@@ -68,6 +72,114 @@ class StartedJobs:
     def close(self) -> None:
         """Unmap the memory in this process."""
         self._memory.close()
+
+
+# A job in one claim: its token and its id.
+JobKey = tuple[UUID, int]
+
+
+@dataclass(frozen=True, slots=True)
+class Stall:
+    """Threads that make no progress. `jobs`: those they were working on; None if unknown."""
+
+    threads: str
+    stacks: str
+    jobs: set[JobKey] | None
+
+
+class WatchdogFile:
+    """An anonymous file through which a child's watchdog reports to the supervisor, without locks.
+
+    The first two bytes are shared memory: whether project code is running, and a tick counter
+    that is 0 while nothing is watched. JSON lines follow: a stall, and then at each tick the jobs
+    with unstored outcomes. On `stacks_signal()`, faulthandler appends its text instead.
+    """
+
+    _HEADER = 2
+
+    def __init__(self, descriptor: int) -> None:
+        self.descriptor = descriptor
+        self.memory = mmap.mmap(descriptor, self._HEADER)
+
+    @classmethod
+    def make(cls) -> "WatchdogFile":
+        """Return a new file, for a child that is about to start."""
+        descriptor = _anonymous_file()
+        try:
+            os.write(descriptor, bytes(cls._HEADER))
+            return cls(descriptor)
+        except BaseException:
+            os.close(descriptor)
+            raise
+
+    def close(self) -> None:
+        """Close the file in this process."""
+        self.memory.close()
+        os.close(self.descriptor)
+
+    # For the child.
+
+    def tick(self, is_watching: bool) -> None:
+        """Show that Python code still runs, or that no more ticks are to be expected."""
+        self.memory[1] = self.ticks % 255 + 1 if is_watching else 0
+
+    def write_stall(self, stall: Stall) -> None:
+        """Report a stall."""
+        jobs = list(stall.jobs or ())
+        self._write({"threads": stall.threads, "stacks": stall.stacks, "jobs": jobs})
+
+    def write_unstored(self, jobs: set[JobKey]) -> None:
+        """Report the jobs whose outcomes would be lost if the child were killed now."""
+        self._write({"unstored": list(jobs)})
+
+    def _write(self, record: dict[str, Any]) -> None:
+        os.write(self.descriptor, json.dumps(record, default=str).encode() + b"\n")
+
+    # For the supervisor.
+
+    @property
+    def runs_project_code(self) -> bool:
+        """Whether the child is running a task, middleware, a callback or a receiver."""
+        return bool(self.memory[0])
+
+    @property
+    def ticks(self) -> int:
+        """A number that changes at each tick of the watchdog; 0 if it is not watching."""
+        return self.memory[1]
+
+    def read_text(self) -> str:
+        """Return everything that the child has appended."""
+        size = os.fstat(self.descriptor).st_size - self._HEADER
+        return os.pread(self.descriptor, size, self._HEADER).decode(errors="replace")
+
+    def read_stall(self) -> Stall | None:
+        """Return the stall that the child has reported, if any."""
+        for record in self._records("stacks"):
+            return Stall(record["threads"], record["stacks"], _job_keys(record["jobs"]))
+        return None
+
+    def read_unstored(self) -> set[JobKey]:
+        """Return the jobs of the last write_unstored()."""
+        records = self._records("unstored")
+        return _job_keys(records[-1]["unstored"]) if records else set()
+
+    def _records(self, key: str) -> list[dict[str, Any]]:
+        records = []
+        for line in self.read_text().splitlines():
+            # Skip a line that is still being written, and the text of faulthandler.
+            with contextlib.suppress(ValueError):
+                records.append(json.loads(line))
+        return [record for record in records if key in record]
+
+
+def stacks_signal() -> int:
+    """Return the signal on which a child writes the stacks of its threads to its WatchdogFile."""
+    # Projects use SIGUSR1 and SIGUSR2 themselves, but macOS has no real-time signals.
+    return getattr(signal, "SIGRTMAX", None) or signal.SIGUSR2
+
+
+def _job_keys(pairs: list[list[Any]]) -> set[JobKey]:
+    return {(UUID(token), job_id) for token, job_id in pairs}
 
 
 def _anonymous_file() -> int:

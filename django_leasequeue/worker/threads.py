@@ -18,6 +18,7 @@ from django_leasequeue import clock, loggers
 from django_leasequeue.conf import conf
 from django_leasequeue.worker import output
 from django_leasequeue.worker.log import logger
+from django_leasequeue.worker.progress import Paused
 
 # --- Kinds of threads
 
@@ -308,7 +309,8 @@ class Wakeup:
     def sleep(self, seconds: float) -> bool:
         """Sleep for so long at the most; return whether it was ended by `wake()`."""
         try:
-            self._calls.get(timeout=max(seconds, 0))
+            with Paused():
+                self._calls.get(timeout=max(seconds, 0))
         except Empty:
             return False
         # The caller looks once for all calls made so far.

@@ -22,6 +22,13 @@ groups:
           severity: critical
         annotations:
           summary: Queue {{ $labels.queue }} has ready jobs and no worker.
+      - alert: LeaseQueueWorkerStalled
+        expr: leasequeue_stalled_workers > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: A worker stopped claiming jobs or storing outcomes. Its log has the stacks.
       - alert: LeaseQueueJobsWait
         expr: leasequeue_oldest_ready_seconds > 300
         for: 5m

@@ -35,6 +35,8 @@ class ChildBootstrap:
     reports: int
     control: int
     board: int
+    # The descriptor of its WatchdogFile. None from a supervisor of an earlier release.
+    watchdog: int | None = None
     # The parent's sys.path: a project may be importable only by what manage.py added.
     path: list[str]
     # PYTHONPATH as the project's own processes are to see it.
@@ -51,7 +53,12 @@ class ChildBootstrap:
 
     @classmethod
     def make(
-        cls, options: str, reports: int, control: int, board: int
+        cls,
+        options: str,
+        reports: int,
+        control: int,
+        board: int,
+        watchdog: int | None = None,
     ) -> "ChildBootstrap":
         """Return the bootstrap of a new child of this process."""
         program, is_module, arguments = _program() or (None, False, [])
@@ -60,6 +67,7 @@ class ChildBootstrap:
             reports=reports,
             control=control,
             board=board,
+            watchdog=watchdog,
             path=[os.path.abspath(entry) for entry in sys.path],
             python_path=os.environ.get("PYTHONPATH"),
             program=program,
@@ -90,8 +98,9 @@ class ChildBootstrap:
             os.environ.pop("PYTHONPATH", None)
         else:
             os.environ["PYTHONPATH"] = self.python_path
-        for descriptor in (self.reports, self.control, self.board):
-            os.set_inheritable(descriptor, False)
+        for descriptor in (self.reports, self.control, self.board, self.watchdog):
+            if descriptor is not None:
+                os.set_inheritable(descriptor, False)
 
     def search_for_garbage(self) -> None:
         """Have Python search for garbage as usual, unless the project has set when it does."""

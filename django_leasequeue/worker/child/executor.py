@@ -6,6 +6,7 @@ are called, and the job is no longer held.
 """
 
 import asyncio
+import threading
 from collections import defaultdict, deque
 from collections.abc import Callable
 from functools import partial
@@ -38,6 +39,7 @@ from django_leasequeue.worker.database import DatabaseReach
 from django_leasequeue.worker.log import log_about, log_start, logger
 from django_leasequeue.worker.messages import SupervisorLink
 from django_leasequeue.worker.options import LARGEST_CLAIM, WorkerOptions
+from django_leasequeue.worker.progress import Watched
 from django_leasequeue.worker.run import (
     atomic,
     callbacks,
@@ -89,7 +91,9 @@ class Executor:
         self._settler = Settler(options.database, self._settled, lambda: self.free < 0)
         self._deadlines = Deadlines()
         self._threads = ThreadPool(options.threads, self._run, self._freed)
-        self._coroutines = CoroutinePool(options.async_tasks, self._arun, self._freed)
+        self._coroutines = CoroutinePool(
+            options.async_tasks, self._arun_watched, self._freed
+        )
         # With `stop_after` jobs are counted as they are claimed, so none may be given back
         # unstarted; and solo jobs are never claimed ahead.
         self._may_claim_ahead = (
@@ -178,6 +182,11 @@ class Executor:
         """Have the callbacks called of runs that were killed with another process."""
         for killed in self._running.take_killed():
             self._callbacks.put(killed)
+
+    def rescue(self, stalled: list[threading.Thread]) -> None:
+        """Replace the settler if it has stalled, so that finished jobs don't run again."""
+        if self._settler.thread in stalled:
+            self._settler = self._settler.successor()
 
     def abandon(self, give_back: bool) -> int:
         """Stop waiting for the jobs that still run; return how many.
@@ -309,6 +318,11 @@ class Executor:
         job.end_run()
         with untraced():
             return jobs.settle([(job, outcome)], with_writes=True)[0]
+
+    async def _arun_watched(self, run: Run) -> None:
+        watched = Watched([run], asyncio.current_task()).start()
+        await self._arun(run)
+        watched.stop()
 
     async def _arun(self, run: Run) -> None:
         """Run a job of an `async def` task in this event loop."""

@@ -5,6 +5,7 @@ started as many as it may. Then it claims nothing more, and waits for what runs:
 ended, until the shutdown timeout, or until it is told to go at once.
 """
 
+import threading
 import time
 from math import inf
 
@@ -23,6 +24,7 @@ from django_leasequeue.worker.database import DatabaseReach, lift_time_limit
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.messages import SupervisorLink
 from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.progress import Watched
 from django_leasequeue.worker.run.callbacks import send_about_worker
 from django_leasequeue.worker.run.connections import close_idle
 from django_leasequeue.worker.threads import Level, Pace, Stop, Wakeup, untraced
@@ -40,6 +42,8 @@ _OUT_OF_THE_WAY, _LONG_OUT_OF_THE_WAY = 0.0001, 0.0005
 _BACKGROUND = 1.0
 # Seconds to export the last spans.
 _EXPORT = 1.0
+# More seconds than all the waits for threads at the end of the loop add up to.
+_MAX_CLOSE_SECONDS = 60.0
 
 
 class Loop:
@@ -91,8 +95,8 @@ class Loop:
         if is_worker:
             send_about_worker(worker_started, self._worker, using)
         try:
-            with untraced():
-                left = self._work()
+            with untraced(), Watched() as watched:
+                left = self._work(watched)
         finally:
             if is_worker and worker_stopped.receivers:
                 # A receiver may flush an exporter, which needs the last spans and lines by then.
@@ -103,13 +107,18 @@ class Loop:
             conf.tracer.flush(_EXPORT)
         return left
 
-    def _work(self) -> int:
+    def rescue(self, stalled: list[threading.Thread]) -> None:
+        """Store the outcomes that wait for one of these stalled threads. For another thread."""
+        self._executor.rescue(stalled)
+
+    def _work(self, watched: Watched) -> int:
         self._executor.counter.start()
         for thread in self._background:
             thread.start()
         try:
             while not self._stop.asked and self._left != 0 and not self._stop.retires:
                 self._turn()
+                watched.step()
             for thread in self._background:
                 thread.stop()
             self._log_end()
@@ -117,6 +126,7 @@ class Loop:
                 self._leases.retiring()
             self._claimer.close()
             self._wait_for_runs()
+            watched.extra_seconds = _MAX_CLOSE_SECONDS
             left = self._executor.abandon(give_back=not self._leases.gives_back)
             at_once = self._stop.level is Level.AT_ONCE
             calling = self._executor.close(_FLUSH_AT_ONCE if at_once else _FLUSH, left)

@@ -9,26 +9,31 @@ With --reload it is imported even if Django could not be set up, so what needs m
 imported in the functions.
 """
 
+import faulthandler
 import gc
 import importlib
 import signal
 import sys
 import traceback
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 from uuid import UUID
 
 from django.utils.autoreload import iter_all_python_module_files
 
-from django_leasequeue.worker import log, output
+from django_leasequeue.worker import log, output, progress
 from django_leasequeue.worker.child.runs import HeldRuns, KilledRun, TooManyThreads
 from django_leasequeue.worker.messages import (
+    Message,
     PipeToSupervisor,
     Receiver,
     Sender,
     StartedJobs,
+    WatchdogFile,
+    stacks_signal,
 )
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.threads import (
@@ -40,6 +45,9 @@ from django_leasequeue.worker.threads import (
     exit_worker,
 )
 
+if TYPE_CHECKING:
+    from django_leasequeue.worker.child.loop import Loop
+
 _SIGTERM = "the child got SIGTERM"
 
 
@@ -50,6 +58,7 @@ class Bootstrap(Protocol):
     reports: int
     control: int
     board: int
+    watchdog: int | None
     program: str | None
     is_ready: bool
 
@@ -137,12 +146,34 @@ def _work(
     bootstrap.is_ready = True
     reports.ready(name, tasks)
     try:
-        return loop.run()
+        with _watchdog(bootstrap, options, name, loop, running):
+            return loop.run()
     finally:
         if watcher:
             watcher.close()
         if not reports.gives_back:
             remove_worker(name, options.database)
+
+
+def _watchdog(
+    bootstrap: Bootstrap,
+    options: WorkerOptions,
+    name: str,
+    loop: "Loop",
+    running: HeldRuns,
+) -> AbstractContextManager[None]:
+    """Return a block in which stalls of this child are reported to the supervisor."""
+    from django_leasequeue.worker.child import watchdog
+
+    if bootstrap.watchdog is None:
+        # A supervisor of an earlier release, which would not replace this child.
+        return watchdog.watching(options.database, watchdog.LogStalls(name))
+    file = WatchdogFile(bootstrap.watchdog)
+    progress.share_project_code_flag(file.memory)
+    has_handler = callable(signal.getsignal(stacks_signal()))
+    faulthandler.register(stacks_signal(), file.descriptor, chain=has_handler)
+    report = watchdog.ReportToSupervisor(file, running, loop.rescue)
+    return watchdog.watching(options.database, report, file)
 
 
 def _hear(
@@ -154,25 +185,30 @@ def _hear(
 ) -> None:
     """Do what the supervisor says, until the supervisor is gone."""
     for message in control:
-        match message:
-            case {"do": "stop", "why": why}:
-                stop.request(Level.GRACEFUL, why)
-            case {"do": "retire", "why": why}:
-                stop.retire(why)
-            case {"do": "leave"}:
-                stop.request(Level.AT_ONCE, "at once")
-            case {"do": "killed"}:
-                running.add_killed(KilledRun.from_message(message))
-                wakeup.wake()
-            case {"do": "renewed", "token": token, "ids": ids, "at": at}:
-                running.renewed(UUID(token), ids, at)
-            case {"do": "cancel", "token": token, "ids": ids}:
-                running.cancel(UUID(token), ids)
-            case {"do": "lost", "token": token, "ids": ids, "why": why}:
-                running.lose(UUID(token), ids, why)
+        with progress.Watched():
+            _obey(message, stop, running, wakeup)
     reports.gives_back = False
     log.logger.warning("The supervisor is gone, so this child stops.")
     stop.request(Level.GRACEFUL, "the supervisor is gone")
+
+
+def _obey(message: Message, stop: Stop, running: HeldRuns, wakeup: Wakeup) -> None:
+    match message:
+        case {"do": "stop", "why": why}:
+            stop.request(Level.GRACEFUL, why)
+        case {"do": "retire", "why": why}:
+            stop.retire(why)
+        case {"do": "leave"}:
+            stop.request(Level.AT_ONCE, "at once")
+        case {"do": "killed"}:
+            running.add_killed(KilledRun.from_message(message))
+            wakeup.wake()
+        case {"do": "renewed", "token": token, "ids": ids, "at": at}:
+            running.renewed(UUID(token), ids, at)
+        case {"do": "cancel", "token": token, "ids": ids}:
+            running.cancel(UUID(token), ids)
+        case {"do": "lost", "token": token, "ids": ids, "why": why}:
+            running.lose(UUID(token), ids, why)
 
 
 # --- Changes of the code, for --reload

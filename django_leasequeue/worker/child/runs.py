@@ -401,6 +401,11 @@ class HeldRuns:
         with self._lock:
             return [run for run in self._all() if not run.closed]
 
+    def snapshot(self) -> list[Run]:
+        """Return all runs without taking the lock, which a stalled thread may hold."""
+        tokens = self._runs.copy().values()
+        return [run for held in tokens for run in held.copy().values()]
+
     def renewed(self, token: UUID, ids: Iterable[int], at: float) -> None:
         """Note an acknowledged renewal, sent at `at` by `clock.now()`."""
         for run in self._of(token, ids):

@@ -23,6 +23,7 @@ from django_leasequeue.outcomes import Failed, Outcome, RetryLater, Succeeded
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.database import DatabaseRetry, TimeLimit
 from django_leasequeue.worker.log import log_not_stored, log_refused
+from django_leasequeue.worker.progress import Paused, Watched
 from django_leasequeue.worker.run import callbacks
 from django_leasequeue.worker.threads import essential_thread
 
@@ -75,16 +76,18 @@ class Settler:
         database: str,
         settled: Callable[[list[tuple[Run, str]]], None],
         has_backlog: Callable[[], bool],
+        inbox: SimpleQueue[Entry | None] | None = None,
     ) -> None:
         self._jobs, self._settled = Job.objects.using(database), settled
         self._has_backlog = has_backlog
         self._bounded = TimeLimit(database)
         self._outage = DatabaseRetry("store the outcomes of jobs", database)
-        self._inbox: SimpleQueue[Entry | None] = SimpleQueue()
+        self._inbox = inbox or SimpleQueue()
         self._waiting: list[Entry] = []
         self._deadline = float("inf")
-        self._thread = essential_thread(self._work, name="leasequeue-settler")
-        self._thread.start()
+        self._watched: Watched
+        self.thread = essential_thread(self._work, name="leasequeue-settler")
+        self.thread.start()
 
     def put(self, run: Run, outcome: Outcome) -> None:
         """Have an outcome stored. Never waits."""
@@ -94,19 +97,33 @@ class Settler:
         """Store what is left, for `seconds` at the most, and end the thread."""
         self._deadline = clock.now() + seconds
         self._inbox.put(None)
-        self._thread.join(seconds)
+        self.thread.join(seconds)
+
+    def successor(self) -> "Settler":
+        """Return a new settler for the outcomes that wait behind this stalled one.
+
+        Those that were being written stay here, since one of them may be the cause.
+        """
+        self._deadline = 0.0
+        waiting, self._waiting = self._waiting, []
+        for entry in waiting:
+            self._inbox.put(entry)
+        return Settler(self._jobs.db, self._settled, self._has_backlog, self._inbox)
 
     def _work(self) -> None:
         closing = False
+        self._watched = Watched().start()
         try:
             while clock.now() < self._deadline:
                 closing = self._collect(closing) or closing
                 ready = self._take_ready()
                 if ready:
                     self._write(ready)
+                    self._watched.runs = ()
                     self._gather()
                 elif closing and not self._waiting:
-                    return
+                    break
+            self._watched.stop()
         finally:
             connections.close_all()
 
@@ -125,7 +142,8 @@ class Settler:
             first = min((entry.not_before for entry in self._waiting), default=0)
             timeout = max(min(first, self._deadline) - clock.now(), 0)
         try:
-            entry = self._inbox.get(timeout=timeout)
+            with Paused():
+                entry = self._inbox.get(timeout=timeout)
             while entry is not None:
                 self._waiting.append(entry)
                 entry = self._inbox.get_nowait()
@@ -151,6 +169,8 @@ class Settler:
 
     def _write(self, entries: list[Entry]) -> None:
         """Write a group. Raises nothing that concerns the database or an outcome."""
+        self._watched.runs = [entry.run for entry in entries]
+        self._watched.step()
         pairs = [(entry.run.job, entry.outcome) for entry in entries]
         try:
             with self._bounded:

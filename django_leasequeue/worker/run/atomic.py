@@ -26,6 +26,7 @@ from django_leasequeue.tasks import job_spec
 from django_leasequeue.tasks.errors import message_of
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.log import log_about, loggable, logger, redactor
+from django_leasequeue.worker.progress import Paused, Watched, current_runs
 from django_leasequeue.worker.run import own_lease
 from django_leasequeue.worker.run.connections import ForkBarrier, JobConnections
 from django_leasequeue.worker.run.middleware import MiddlewareStack, around
@@ -119,6 +120,8 @@ class _Attempt:
                 ForkBarrier(),
                 job_spec.dispatched_by(job_spec.of_job(self.job.id)),
                 read_committed(self.using),
+                # Ends before the commit, whose triggers and callbacks are the project's.
+                Watched(current_runs()),
             ):
                 self._work()
         except _RollBack:
@@ -150,7 +153,8 @@ class _Attempt:
             settled = self.settle(self.job, self.outcome)
             if settled.verdict is not Verdict.BUSY:
                 return settled
-            time.sleep(random.uniform(pause / 2, pause))
+            with Paused():
+                time.sleep(random.uniform(pause / 2, pause))
             pause = min(pause * 2, _LONGEST_PAUSE)
 
     def _failed(self, error: BaseException) -> None:

@@ -23,6 +23,7 @@ from django.db import connections
 from django.utils.functional import SimpleLazyObject
 
 from django_leasequeue import clock
+from django_leasequeue.worker.progress import Watched
 from django_leasequeue.worker.run.connections import (
     IDLE,
     JobConnections,
@@ -89,14 +90,18 @@ class QueueThreads(Generic[Item]):
         """Note, in its thread, that the work is done. For subclasses."""
 
     def _loop(self) -> None:
+        watched = Watched().start()
         keep_clients()
         keep_connections()
         try:
             while (item := next_job(self.queue)) is not None:
+                watched.runs = (item,)
+                watched.step()
                 try:
                     copy_context().run(self._work, item)
                 finally:
                     self._ended(item)
+            watched.stop()
         finally:
             connections.close_all()
 

@@ -30,6 +30,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.db import transactions
 from django_leasequeue.worker import threads
 from django_leasequeue.worker.log import logger
+from django_leasequeue.worker.progress import Paused, ProjectCode
 from django_leasequeue.worker.run import own_lease, sessions
 
 _Item = TypeVar("_Item")
@@ -119,11 +120,12 @@ def next_job(queue: SimpleQueue[_Item]) -> _Item:
         and connection.settings_dict["CONN_MAX_AGE"] == 0
     ]
     if to_close:
-        with contextlib.suppress(Empty):
+        with contextlib.suppress(Empty), Paused():
             return queue.get(timeout=IDLE)
         for connection in to_close:
             _or_drop(connection, _close)
-    return queue.get()
+    with Paused():
+        return queue.get()
 
 
 def close_all() -> None:
@@ -400,7 +402,7 @@ def guard() -> None:
         _guarding = True
 
 
-class ForkBarrier:
+class ForkBarrier(ProjectCode):
     """A block for code of the project's, at whose end a process that was forked in it ends.
 
     It must not go on as a second worker with the first one's jobs.
@@ -410,11 +412,13 @@ class ForkBarrier:
 
     def __enter__(self) -> None:
         self._process = os.getpid()
+        ProjectCode.__enter__(self)
 
     def __exit__(
         self, kind: object, error: BaseException | None, trace: object
     ) -> None:
         if os.getpid() == self._process:
+            ProjectCode.__exit__(self, kind, error, trace)
             return
         # The exit status is what Python would give for the exception, if any.
         status: Any = 0 if error is None else 1

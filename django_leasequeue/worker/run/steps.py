@@ -29,6 +29,7 @@ from django_leasequeue.jobs.steps import step_names, step_result
 from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.errors import breaks_databases
 from django_leasequeue.worker.log import log_about, logger
+from django_leasequeue.worker.progress import Paused
 from django_leasequeue.worker.run.waits import Waiting, awaited, in_thread, waited
 
 # Seconds after which a run that waits for the database looks whether it has lost its lease.
@@ -174,7 +175,8 @@ class Steps:
         No further one begins by then: see JobContext.end(). `until`: by `clock.now()`, when to give
         up; None: never.
         """
-        waited(self._others_ended(until))
+        with Paused():
+            waited(self._others_ended(until))
 
     async def afinish(self, until: float | None) -> None:
         """Do the same for a task in an event loop; its coroutines that take steps are cancelled."""

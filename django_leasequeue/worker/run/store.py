@@ -18,6 +18,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.database import DatabaseRetry, TimeLimit
 from django_leasequeue.worker.log import logger
+from django_leasequeue.worker.progress import Watched
 from django_leasequeue.worker.run.steps import StepQuestions, StoreUnavailable
 from django_leasequeue.worker.threads import essential_thread
 
@@ -128,7 +129,8 @@ class StepStore(StepQuestions):
     def _work(self) -> None:
         try:
             while (asked := self._asked.get()) is not None:
-                self._answer(*asked)
+                with Watched():
+                    self._answer(*asked)
                 del asked  # what a step returned is not to be kept until the next
         finally:
             connections.close_all()

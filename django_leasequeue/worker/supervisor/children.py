@@ -13,17 +13,25 @@ from uuid import UUID
 from django_leasequeue import clock
 from django_leasequeue.worker.child.__main__ import HELD_BACK, ChildBootstrap, command
 from django_leasequeue.worker.log import logger, plural
-from django_leasequeue.worker.messages import Message, Receiver, Sender, StartedJobs
+from django_leasequeue.worker.messages import (
+    JobKey,
+    Message,
+    Receiver,
+    Sender,
+    Stall,
+    StartedJobs,
+    WatchdogFile,
+)
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
+from django_leasequeue.worker.supervisor.stalls import StallMonitor
 
 _MIB = 1024 * 1024
 # The part of --max-memory from which on a child may be replaced: it differs from child to
 # child, so that those that grow alike are not replaced together.
 _FROM = 0.9
-# The state of a process that a signal has stopped; not "t", which is a debugger at work
-# (proc_pid_stat(5)).
-_STOPPED = "T"
+# The states of a process that a signal has stopped, and a debugger (proc_pid_stat(5)).
+_STOPPED, _TRACED = "T", "t"
 
 
 class ChildProcess:
@@ -58,7 +66,12 @@ class ChildProcess:
         # Its runs with a time limit, and those of them that it was killed for.
         self.timed: dict[tuple[UUID, int], TimedRun] = {}
         self.overdue: list[TimedOutRun] = []
+        # Set by check_for_stall().
+        self.stall: Stall | None = None
         self._process = self._spawn(number, options)
+        self._monitor = StallMonitor(
+            self._watchdog, self.pid, lambda: _state(self.pid) in (_STOPPED, _TRACED)
+        )
         watcher = threading.Thread(
             target=self._wait, args=(ended,), name=f"leasequeue-{self.pid}", daemon=True
         )
@@ -84,6 +97,11 @@ class ChildProcess:
     def said_all(self) -> bool:
         """Whether it has closed the pipe, so that no more reports come."""
         return self._reports.ended
+
+    @property
+    def has_worked(self) -> bool:
+        """Whether it has called a job."""
+        return self.has_finished or any(job_id for _, job_id in self.ran())
 
     def ran(self) -> set[tuple[UUID, int]]:
         """Return jobs that it has run or runs, by token and id: see StartedJobs.read()."""
@@ -115,6 +133,30 @@ class ChildProcess:
                 what = "was stopped by a signal, so its leases are not renewed until it goes on"
             logger.warning("Child %s %s.", self.number, what)
         return stopped
+
+    def check_for_stall(self, timeout: float) -> Stall | None:
+        """Set `stall` and return it. See StallMonitor.check()."""
+        self.stall = self._monitor.check(timeout)
+        return self.stall
+
+    def has_work_to_finish(self, held: set[JobKey]) -> bool:
+        """Whether a stalled child may still finish one of the `held` jobs, or a callback."""
+        assert self.stall is not None
+        if self.stall.jobs is None:
+            return False
+        unaffected = (held & self.ran()) - self.stall.jobs
+        return bool(unaffected) or self._watchdog.runs_project_code
+
+    def lost_to_stall(self) -> set[JobKey] | None:
+        """Return the jobs for which its stall counts as a crash; None if it has not stalled.
+
+        The tasks of its other jobs were still running, so the stall was not their doing.
+        """
+        if self.stall is None:
+            return None
+        if self.stall.jobs is None:
+            return self.ran()
+        return self.stall.jobs | self._watchdog.read_unstored()
 
     def is_too_large(self, most: int) -> bool:
         """Whether it has run a job and uses more than `most` MiB of resident memory.
@@ -152,7 +194,7 @@ class ChildProcess:
         )
 
     def end(self) -> None:
-        """End it by SIGKILL, since it has no jobs and is to have none."""
+        """End it by SIGKILL, since it has no jobs that it can finish."""
         self.was_killed = True
         self._process.kill()
 
@@ -160,6 +202,7 @@ class ChildProcess:
         """Close the pipes and the shared memory of a child that is dead."""
         self._control.close()
         self._board.close()
+        self._watchdog.close()
         os.close(self._reports.descriptor)
 
     @property
@@ -192,8 +235,11 @@ class ChildProcess:
             self._board, board = StartedJobs.make(options.most_held)
             mine.callback(self._board.close)
             its.callback(os.close, board)
+            self._watchdog = WatchdogFile.make()
+            mine.callback(self._watchdog.close)
+            watchdog = self._watchdog.descriptor
             bootstrap = ChildBootstrap.make(
-                options.to_json(), reports_out, control_in, board
+                options.to_json(), reports_out, control_in, board, watchdog
             )
             mask = signal.pthread_sigmask(signal.SIG_BLOCK, HELD_BACK)
             its.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
@@ -201,7 +247,7 @@ class ChildProcess:
                 command(number),
                 env=bootstrap.environment(),
                 stdin=subprocess.DEVNULL,
-                pass_fds=(reports_out, control_in, board),
+                pass_fds=(reports_out, control_in, board, watchdog),
             )
             mine.pop_all()  # from here on close() does it
         return process
@@ -216,12 +262,16 @@ class ChildProcess:
 
 def is_stopped(pid: int) -> bool:
     """Whether a signal has stopped a process; False where the system doesn't say."""
+    return _state(pid) == _STOPPED
+
+
+def _state(pid: int) -> str | None:
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
-        return False
+        return None
     # The state follows the name, which stands in brackets and may hold anything.
-    return stat.rpartition(")")[2].split()[0] == _STOPPED
+    return stat.rpartition(")")[2].split()[0]
 
 
 def tells_memory() -> bool:

@@ -118,10 +118,13 @@ class LeaseKeeper:
         death: str | None,
         overdue: Sequence[TimedOutRun] = (),
         ran: Set[tuple[UUID, int]] = frozenset(),
+        lost_to_stall: Set[tuple[UUID, int]] | None = None,
     ) -> None:
         """Give back all that a child holds. The other arguments: see OrphanedJobs."""
         holdings = self._leases.leave(child)
-        self._releases.append(OrphanedJobs(child, holdings, death, overdue, ran))
+        self._releases.append(
+            OrphanedJobs(child, holdings, death, overdue, ran, lost_to_stall)
+        )
         self._wakeup.wake()
 
     def close(self, seconds: float) -> bool:
@@ -314,10 +317,11 @@ class Heartbeat:
     """Keeps a row for each running worker, and renews its `last_seen_at`.
 
     The rows are for people and for health checks: no lease depends on them. A worker of several
-    processes has a row for each child.
+    processes has a row for each child. While a worker is stalled, its `stalled_at` is renewed
+    instead, and its row outlasts it, so that health checks see the stall.
 
-    `enter()` and `leave()` may be called in any thread; `beat()` and `close()`, which use
-    the database, only in the lease keeper's.
+    `enter()`, `leave()` and `set_stalled()` may be called in any thread; `beat()` and `close()`,
+    which use the database, only in the lease keeper's.
     """
 
     def __init__(self, options: WorkerOptions) -> None:
@@ -326,6 +330,9 @@ class Heartbeat:
         # By name, the process id and the names of the tasks.
         self._here: dict[str, tuple[int, list[str]]] = {}
         self._gone: set[str] = set()
+        self._stalled: set[str] = set()
+        # Stalls that are not stored yet, with the values of `_here`.
+        self._new_stalls: dict[str, tuple[int, list[str]]] = {}
         # When to write next, by `clock.now()`.
         self.due_at = 0.0
 
@@ -338,9 +345,20 @@ class Heartbeat:
     def leave(self, name: str) -> None:
         """Remove a worker at the next beat."""
         with self._lock:
-            if self._here.pop(name, None) is not None:
+            if self._here.pop(name, None) is not None and name not in self._stalled:
                 self._gone.add(name)
                 self.due_at = 0.0
+            self._stalled.discard(name)
+
+    def set_stalled(self, name: str, is_stalled: bool) -> None:
+        """Show at the next beat that a worker has stalled, or that it works again."""
+        with self._lock:
+            if is_stalled:
+                self._stalled.add(name)
+                self._new_stalls[name] = self._here[name]
+            else:
+                self._stalled.discard(name)
+            self.due_at = 0.0
 
     def beat(self) -> None:
         """Write the rows if it is time. Raises the database's errors."""
@@ -349,6 +367,8 @@ class Heartbeat:
         with self._lock:
             self.due_at = clock.now() + BEAT_EVERY
             here, gone = dict(self._here), set(self._gone)
+            stalled = {name: here.pop(name) for name in self._stalled}
+        self._store_stalls(stalled)
         workers, now = self._rows(), db.DatabaseNow()
         if gone:
             _delete(workers.filter(name__in=gone))
@@ -358,15 +378,27 @@ class Heartbeat:
         if here and mine.update(last_seen_at=now) < len(here):
             _delete(workers.filter(last_seen_at__lt=db.DatabaseNow(-_FORGOTTEN)))
             for name in here.keys() - set(mine.values_list("name", flat=True)):
-                described = self._described(name, *here[name])
-                # Not create(), which would call the project's post_save receivers.
-                row = Worker(started_at=now, last_seen_at=now, **described)
-                workers.bulk_create([row])
+                self._insert(name, here[name])
 
     def close(self) -> None:
         """Remove the rows; without a database they grow old and are removed later."""
         with contextlib.suppress(Error):
-            _delete(self._rows().filter(name__in={*self._here, *self._gone}))
+            self._store_stalls({})
+            names = {*self._here, *self._gone} - self._stalled
+            _delete(self._rows().filter(name__in=names))
+
+    def _store_stalls(self, ongoing: dict[str, tuple[int, list[str]]]) -> None:
+        now = db.DatabaseNow()
+        for name, process in (ongoing | self._new_stalls).items():
+            if not self._rows().filter(name=name).update(stalled_at=now):
+                self._insert(name, process, stalled_at=now)
+            self._new_stalls.pop(name, None)
+
+    def _insert(self, name: str, process: tuple[int, list[str]], **more: Any) -> None:
+        now, described = db.DatabaseNow(), self._described(name, *process)
+        row = Worker(started_at=now, last_seen_at=now, **described, **more)
+        # Not create(), which would call the project's post_save receivers.
+        self._rows().bulk_create([row])
 
     def _rows(self) -> models.QuerySet[Worker]:
         return Worker.objects.using(self._options.database)

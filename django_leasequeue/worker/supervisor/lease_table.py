@@ -198,6 +198,8 @@ _LONGEST_PAUSE = 1.0
 _SECOND_LOOK = 0.3
 # Seconds to try for a token of which no lease is known.
 _UNKNOWN = 60.0
+# The death of a child that has stalled, as its jobs' errors and the log name it.
+_STALLED = "stalled and was replaced"
 
 
 class OrphanedJobs:
@@ -206,7 +208,9 @@ class OrphanedJobs:
     `death`: how the child died, which counts as a recovery of its jobs; None if it was told
     to go, or killed. `overdue`: the runs that it was killed for. They have timed out; the
     others go back as after a stop, since it was no fault of theirs. `ran`: by token and id,
-    the jobs that it had started: the others had no part in a death.
+    the jobs that it had started: the others had no part in a death. `lost_to_stall`: if
+    the child had stalled, the jobs for which that counts as a death. For the other started jobs
+    it counts only if a stall has interrupted them before, so that none is repeated for ever.
     """
 
     def __init__(
@@ -216,8 +220,12 @@ class OrphanedJobs:
         death: str | None,
         overdue: Sequence[TimedOutRun] = (),
         ran: Set[tuple[UUID, int]] = frozenset(),
+        lost_to_stall: Set[tuple[UUID, int]] | None = None,
     ) -> None:
         self.child, self.death = child, death
+        self._lost_to_stall = lost_to_stall
+        if lost_to_stall is not None:
+            self.death, ran = _STALLED, ran | lost_to_stall
         # The jobs given back so far, and those of them that this has cancelled.
         self.ids: set[int] = set()
         self.cancelled: set[int] = set()
@@ -302,8 +310,14 @@ class OrphanedJobs:
         if self._started:
             was_solo = len(self._started) == 1
             started = {pk for own, pk in self._started if own == token}
+            if spared := self._spared(mine, token, started):
+                self.ids |= jobs.release(token, spared, why=changes.WORKER_STALLED)
             self.ids |= jobs.release(
-                token, started, self.death, alone=was_solo, why=self._event_reason
+                token,
+                started - spared,
+                self.death,
+                alone=was_solo,
+                why=self._event_reason,
             )
             # Without those: if one of them is locked now, it must be counted later.
             others = mine.exclude(pk__in=started).values_list("pk", flat=True)
@@ -313,6 +327,14 @@ class OrphanedJobs:
         ended = jobs.filter(pk__in=self.ids - before, status=Status.CANCELLED)
         self.cancelled.update(ended.values_list("pk", flat=True))
         return mine.exists()
+
+    def _spared(self, rows: JobQuerySet, token: UUID, started: set[int]) -> set[int]:
+        """Return the started jobs for which the child's stall doesn't count as a death."""
+        if self._lost_to_stall is None:
+            return set()
+        ids = [pk for pk in started if (token, pk) not in self._lost_to_stall]
+        found = rows.filter(pk__in=ids).values_list("pk", "events")
+        return {pk for pk, events in found if not changes.had_stalled_worker(events)}
 
     def _settle(self, late: TimedOutRun, database: str) -> bool:
         """Settle an overdue run; return False if that has to wait, since its row is locked."""

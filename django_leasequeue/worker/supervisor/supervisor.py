@@ -3,7 +3,7 @@
 The supervisor runs no task, so nothing that a task does keeps it from renewing. A child that
 dies is noticed at once: its jobs are given back, and another child takes its place. Everything
 that happens (a report, a death, a signal, news from the keeper) wakes one loop in one thread;
-only the keeper uses the database.
+only the keeper uses the database. A child that stalls is replaced too: see stalls.py.
 
 A first signal stops gracefully: children claim nothing more and leave once their jobs have
 ended, at the latest after the shutdown timeout. At a second one they leave at once. Either
@@ -19,11 +19,13 @@ from queue import SimpleQueue
 from uuid import UUID
 
 from django_leasequeue import clock
+from django_leasequeue.conf import conf
 from django_leasequeue.jobs.queues import shortest_lease
 from django_leasequeue.worker.child.runs import KilledRun
+from django_leasequeue.worker.child.watchdog import log_stall, tick_interval
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.log import RELEASED, logger, plural, word_for
-from django_leasequeue.worker.messages import Message
+from django_leasequeue.worker.messages import Message, Stall
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.supervisor.child_pool import ChildPlace, ChildPool
 from django_leasequeue.worker.supervisor.children import ChildProcess
@@ -78,6 +80,8 @@ class Supervisor:
         )
         # When to look at the children's memory next, by `clock.now()`.
         self._memory_due_at = inf if options.max_memory is None else clock.now()
+        # When to check the children for stalls next.
+        self._stalls_due_at = inf if conf.stall_timeout is None else clock.now()
         self._selector = selectors.DefaultSelector()
 
     def run(self) -> int:
@@ -106,6 +110,7 @@ class Supervisor:
                     self._look_at_drain()
                     self._pool.stop_solo_child()
                     self._look_at_memory()
+                    self._check_for_stalls()
                     self._look_at_stop()
                     self._kill_overdue()
             finally:
@@ -122,7 +127,12 @@ class Supervisor:
 
     def _listen(self) -> None:
         """Wait until something happens or is due, and handle the reports of children."""
-        due_at = min(self._leave_at, self._pool.due_at(), self._memory_due_at)
+        due_at = min(
+            self._leave_at,
+            self._pool.due_at(),
+            self._memory_due_at,
+            self._stalls_due_at,
+        )
         pause = max(due_at - clock.now(), 0)
         events = self._selector.select(min(pause, _LONGEST_PAUSE))
         for key, _ in events:
@@ -172,6 +182,41 @@ class Supervisor:
         """Start the successor of a child that claims no more, while its last jobs still run."""
         child.was_told = child.is_retiring = True
         if place.child is child and not place.retired and not self.stop.asked:
+            place.retire()
+
+    def _check_for_stalls(self) -> None:
+        """Replace children that have stalled, and kill them once they can finish nothing more."""
+        timeout = conf.stall_timeout
+        if timeout is None or self._stalls_due_at > clock.now():
+            return
+        self._stalls_due_at = clock.now() + tick_interval(timeout)
+        for place, child in self._pool.children():
+            if child.was_killed or child.is_leaving:
+                continue
+            if child.stall is not None:
+                if not child.has_work_to_finish(self._leases.jobs()):
+                    child.end()
+            elif (stall := child.check_for_stall(timeout)) is not None:
+                self._replace_stalled(place, child, stall)
+
+    def _replace_stalled(
+        self, place: ChildPlace, child: ChildProcess, stall: Stall
+    ) -> None:
+        """Stop a stalled child, whose other jobs get the shutdown timeout, and start the next."""
+        assert child.name is not None
+        self._heartbeat.set_stalled(child.name, True)
+        child.was_told, child.is_idle = True, False
+        child.tell({"do": "stop", "why": "it has stalled"})
+        kill_at = clock.now() + self._options.shutdown_timeout + GRACE
+        child.kill_at = min(kill_at, child.kill_at or kill_at)
+        remedy = "The supervisor " + ("stops it" if self.stop.asked else "replaces it")
+        log_stall(child.name, stall, remedy, child_pid=child.pid)
+        if place.child is not child:
+            return
+        # A drain gives up if its children keep stalling before they call a job.
+        place.lost(child, child.has_worked)
+        # Solo jobs must not overlap, and the share of --stop-after is not known yet.
+        if not (self.stop.asked or place.is_solo or place.share is not None):
             place.retire()
 
     def _look_at_stop(self) -> None:
@@ -241,14 +286,14 @@ class Supervisor:
         if child.descriptor in self._selector.get_map():
             self._selector.unregister(child.descriptor)
         pause, death, ran = 0.0, child.death, child.ran()
+        lost_to_stall = None if death else child.lost_to_stall()
         if child.was_replaced:
             place.retired.remove(child)
             place.returning += 1
         else:
             place.child = None
         if death is not None:
-            worked = child.has_finished or any(job_id for _, job_id in ran)
-            pause = 0.0 if child.was_replaced else place.lost(child, worked)
+            pause = 0.0 if child.was_replaced else place.lost(child, child.has_worked)
             logger.error(
                 "Child %s was lost: %s%s. Its jobs are given back%s.",
                 child.number,
@@ -274,7 +319,7 @@ class Supervisor:
         else:
             # Before the jobs are given back: a locked row may take as long as its lease.
             place.start_at = clock.now() + pause
-        self._keeper.give_back(child, death, child.overdue, ran)
+        self._keeper.give_back(child, death, child.overdue, ran, lost_to_stall)
 
     def _killed_settled(self, child: ChildProcess, killed: KilledRun) -> None:
         self._count(self._pool.place_of(child), word_for(killed.outcome))
@@ -294,7 +339,7 @@ class Supervisor:
 
     def _released(self, child: ChildProcess, ids: set[int]) -> None:
         """Note that the jobs of a dead child are given back: the next child may start."""
-        if child.death is not None and ids:
+        if (child.death or child.stall) and ids:
             # Some of them are to run solo now, so the child for them can start at once.
             self._want_solo_child()
         place = self._pool.place_of(child)
