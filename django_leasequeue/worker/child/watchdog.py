@@ -250,14 +250,15 @@ def _format(stack: list[FrameType]) -> str:
 
 
 def _current_frames() -> dict[int, FrameType]:
-    if sys.version_info >= (3, 12) or not gc.isenabled():
-        return sys._current_frames()
     # Python 3.11 can deadlock if the garbage collector runs inside this call.
-    gc.disable()
+    must_disable_gc = sys.version_info < (3, 12) and gc.isenabled()
+    if must_disable_gc:
+        gc.disable()
     try:
         return sys._current_frames()
     finally:
-        gc.enable()
+        if must_disable_gc:
+            gc.enable()
 
 
 def _stack_of(

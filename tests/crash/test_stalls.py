@@ -1,0 +1,157 @@
+"""A supervisor replaces a child that has stalled, and no other."""
+
+import os
+import signal
+
+import pytest
+
+from django_leasequeue.models import Worker
+from django_leasequeue.monitoring import Limits, health
+from django_leasequeue.states import Status
+from tests import stall_tasks, tasks
+from tests.helpers import eventually
+from tests.job_rows import row
+from tests.processes import freeze, thaw
+from tests.workers import with_worker_tasks
+
+SETTINGS = {"TASK_MODULES": ["tests.stall_tasks"], "STALL_TIMEOUT": 3}
+SETTLER, LOOP = "leasequeue-settler", "MainThread"
+
+
+@pytest.fixture(autouse=True)
+def known_tasks():
+    with with_worker_tasks(**SETTINGS):
+        yield
+
+
+@pytest.fixture
+def worker(worker_process, tmp_path):
+    def start(*arguments, **settings):
+        env = {stall_tasks.VARIABLE: str(tmp_path)}
+        return worker_process(*arguments, settings=SETTINGS | settings, env=env)
+
+    return start
+
+
+@pytest.fixture
+def stall(tmp_path):
+    """Make a thread of the child hang at its next statement."""
+
+    def request(thread, how=""):
+        (tmp_path / "request").write_text(how)
+        return (tmp_path / "request").rename(tmp_path / thread)
+
+    return request
+
+
+def wait_for_status(job, status=Status.SUCCEEDED):
+    eventually(lambda: row(job)["status"] == status)
+    return row(job)
+
+
+def problems():
+    return [problem.kind for problem in health("default", Limits()).problems]
+
+
+def test_stalled_settler_loses_only_the_outcome_it_was_writing(
+    worker, stall, announcement
+):
+    running = tasks.announce_then_wait.dispatch(announcement.path).job
+    process = worker()
+    child = int(announcement.wait())
+    request = stall(SETTLER)
+    in_flight = tasks.add.dispatch(1, 2).job
+    eventually(lambda: not request.exists())
+    queued = tasks.add.dispatch(3, 4).job
+
+    process.wait_for(f"has stalled: no progress in {SETTLER}. The supervisor replaces")
+    assert wait_for_status(queued)["claims"] == 1
+    assert child in process.children()
+    announcement.release()
+    assert wait_for_status(running)["claims"] == 1
+
+    repeated = wait_for_status(in_flight)
+    assert (repeated["claims"], repeated["recoveries"]) == (2, 1)
+    in_flight.refresh_from_db()
+    assert "stalled" in in_flight.errors[0]["message"]
+    assert child not in process.children()
+    stacks = process.output.partition("has stalled:")[2]
+    assert stacks.index(f"{SETTLER} (stalled)") < stacks.index("in hang_on_request")
+    assert "in announce_then_wait" in stacks
+
+    process.send(signal.SIGTERM)
+    assert process.wait() == 0
+    assert process.output.count("has stalled:") == 1
+    assert [one.pid for one in Worker.objects.all()] == [child]
+    assert problems() == ["stalled"]
+
+
+@pytest.mark.slow
+def test_running_job_is_spared_once(worker, stall, announcement):
+    job = tasks.announce_then_wait.dispatch(announcement.path).job
+    process = worker("--shutdown-timeout=0")
+    first = announcement.wait()
+    stall(LOOP)
+    second = announcement.wait()
+    assert second != first
+    assert (row(job)["claims"], row(job)["recoveries"]) == (2, 0)
+    assert "worker_stalled" in [event.data.get("why") for event in job.timeline()]
+
+    stall(LOOP)
+    assert announcement.wait() not in (first, second)
+    announcement.release()
+    assert wait_for_status(job)["recoveries"] == 1
+    assert process.output.count(f"no progress in {LOOP}.") == 2
+
+
+@pytest.mark.slow
+def test_child_without_the_gil_is_replaced_unless_a_task_holds_it(worker, stall):
+    # Longer than STALL_TIMEOUT and the supervisor's slack.
+    job = stall_tasks.hold_gil.dispatch(12).job
+    process = worker()
+    assert wait_for_status(job)["claims"] == 1
+    assert "has stalled" not in process.output
+
+    stall(SETTLER, "gil")
+    job = tasks.add.dispatch(1, 2).job
+    assert wait_for_status(job)["recoveries"] == 1
+    stacks = process.output.partition("no progress in all threads.")[2]
+    assert "in hang_on_request" in stacks
+    assert problems() == ["stalled"]
+
+
+@pytest.mark.slow
+def test_stopped_processes_are_not_stalled(worker):
+    """A job of another worker outlasts STALL_TIMEOUT and the slack meanwhile."""
+    idle = worker("--queues=other")
+    idle.wait_for("is ready as worker")
+    [child] = idle.children()
+    for pids in ([child], idle.family()):
+        freeze(*pids)
+        job = stall_tasks.hold_gil.dispatch(9).job
+        assert worker("--drain").wait() == 0
+        assert row(job)["status"] == Status.SUCCEEDED
+        thaw(*pids)
+        later = tasks.add.using(queue="other").dispatch(1, 2).job
+        assert f":{child}:" in wait_for_status(later)["worker"]
+    assert "has stalled" not in idle.output
+    os.kill(idle.pid, signal.SIGTERM)
+    assert idle.wait() == 0
+
+
+@pytest.mark.slow
+def test_drain_gives_up_if_children_keep_stalling(worker, stall):
+    stall(LOOP, "always")
+    process = worker("--drain", STALL_TIMEOUT=1)
+    assert process.wait() != 0
+    assert process.output.count("has stalled:") == 5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("option", ["--drain", "--stop-after=1"])
+def test_worker_still_ends_by_itself_after_a_stall(worker, stall, option):
+    job = tasks.add.dispatch(1, 2).job
+    stall(SETTLER)
+    assert worker(option).wait() == 0
+    assert (row(job)["status"], row(job)["recoveries"]) == (Status.SUCCEEDED, 1)
+    assert problems() == ["stalled"]

@@ -1,0 +1,292 @@
+"""worker.child.watchdog: which threads count as stalled. The tests drive the ticks themselves."""
+
+import asyncio
+import bdb
+import contextlib
+import itertools
+import logging
+import threading
+from types import SimpleNamespace
+
+import pytest
+from django.db import connections, transaction
+from django.db.backends.signals import connection_created
+
+from django_leasequeue import signals
+from django_leasequeue.models import Job, Worker
+from django_leasequeue.monitoring import Limits, health
+from django_leasequeue.states import Status
+from django_leasequeue.worker import progress
+from django_leasequeue.worker.child import executor, watchdog
+from django_leasequeue.worker.drain import DrainProgress
+from django_leasequeue.worker.in_process import InProcess
+from django_leasequeue.worker.run import atomic, runner, store
+from django_leasequeue.worker.threads import Level
+from tests import tasks
+from tests.executor import Working
+from tests.factories import JobFactory
+from tests.helpers import DEADLINE, eventually, in_thread, paused
+from tests.job_rows import row
+from tests.task_runs import NAME, registered
+from tests.workers import options, with_worker_tasks
+
+pytestmark = pytest.mark.django_db(transaction=True)
+TIMEOUT = 1.0
+
+
+@pytest.fixture
+def detector():
+    return watchdog.StallDetector(TIMEOUT, "default", progress.all_watched())
+
+
+@pytest.fixture
+def working(detector):
+    made = Working()
+    yield made
+    made.executor.close(DEADLINE, 0)
+
+
+def stalled_after(detector, seconds=TIMEOUT):
+    """Return the stalled threads, as if so many seconds had passed in an instant."""
+    detector.tick(0)
+    return detector.tick(seconds)
+
+
+def assert_no_stall(detector, seconds=1e6):
+    """Other threads may be caught in mid-step, but a thread that is blocked always would be."""
+    eventually(lambda: not stalled_after(detector, seconds))
+
+
+def stall_of(detector, thread):
+    def only_that_one():
+        stall = watchdog.describe(stalled_after(detector))
+        return stall.threads == thread and stall
+
+    return eventually(only_that_one)
+
+
+class Block:
+    """Blocks the thread that calls it, until the end of the `with` block."""
+
+    def __init__(self):
+        self.entered, self._left = threading.Event(), threading.Event()
+
+    def __call__(self, *args, **kwargs):
+        self.entered.set()
+        self._left.wait(DEADLINE)
+
+    def wait(self):
+        assert self.entered.wait(DEADLINE)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self._left.set()
+
+
+@contextlib.contextmanager
+def job_of(function, **given):
+    with registered(function, **given):
+        yield JobFactory(task=NAME, args=[])
+
+
+def plain():
+    pass
+
+
+async def coroutine():
+    await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize(
+    ("function", "is_atomic", "owner", "name", "thread"),
+    [
+        (plain, False, executor, "log_start", "leasequeue-1"),
+        (plain, False, runner, "outcome_of_value", "leasequeue-1"),
+        (plain, True, atomic.own_lease, "renew_if_due", "leasequeue-1"),
+        (coroutine, False, executor, "log_start", "leasequeue-async"),
+        (coroutine, False, runner, "outcome_of_value", "leasequeue-async"),
+        (plain, False, type(Job.objects.none()), "settle", "leasequeue-settler"),
+    ],
+)
+def test_hang_in_the_workers_code_is_a_stall(
+    detector, working, function, is_atomic, owner, name, thread
+):
+    with job_of(function, atomic=is_atomic), paused(owner, name) as pause:
+        [job] = working.start_all()
+        pause.wait()
+        stall = stall_of(detector, thread)
+        assert stall.jobs == {(job.token, job.id)}
+        assert stall.stacks.startswith(f"{thread} (stalled):\n")
+        pause.resume()
+        assert working.word(job) == "succeeded"
+    assert_no_stall(detector)
+
+
+def test_hang_in_the_step_store_is_a_stall(detector):
+    steps = store.StepStore("default")
+    with Block() as block:
+        steps._ask(block)
+        block.wait()
+        stall_of(detector, "leasequeue-steps")
+    steps.close(DEADLINE)
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+def test_dead_job_thread_is_a_stall(detector, working, monkeypatch):
+    monkeypatch.setattr(executor.own_lease, "enter", lambda run: 1 / 0)
+    with job_of(plain):
+        [job] = working.start_all()
+        eventually(lambda: "has died" in stall_of(detector, "leasequeue-1").stacks)
+    assert stall_of(detector, "leasequeue-1").jobs == {(job.token, job.id)}
+
+
+@pytest.mark.parametrize(
+    "where", ["task", "atomic", "on_commit", "callback", "job_started", "job_settled"]
+)
+def test_hang_in_project_code_is_no_stall(detector, working, where):
+    block = Block()
+
+    def function():
+        if where in ("task", "atomic"):
+            block()
+        elif where == "on_commit":
+            transaction.on_commit(block)
+
+    given = {"atomic": where in ("atomic", "on_commit")}
+    if where == "callback":
+        given["on_success"] = lambda ended: block()
+    with contextlib.ExitStack() as stack:
+        if where.startswith("job_"):
+            getattr(signals, where).connect(block)
+            stack.callback(getattr(signals, where).disconnect, block)
+        stack.enter_context(job_of(function, **given))
+        with block:
+            [job] = working.start_all()
+            block.wait()
+            assert_no_stall(detector)
+        assert working.word(job) == "succeeded"
+
+
+def test_task_that_blocks_the_event_loop_stalls_no_other_job(detector):
+    working, block = Working(async_tasks=2), Block()
+
+    async def function():
+        block()
+
+    # Both runs have started before either task is called.
+    with job_of(function) as first:
+        JobFactory(task=first.task, args=[])
+        with block:
+            jobs = working.start_all()
+            block.wait()
+            assert_no_stall(detector)
+        assert [working.word(job) for job in jobs] == ["succeeded"] * 2
+    working.executor.close(DEADLINE, 0)
+
+
+def test_lock_wait_gets_the_databases_time_limit_too(second_connection):
+    job, ignored = JobFactory(), progress.all_watched()
+
+    def stalls_only_after_an_hour():
+        detector = watchdog.StallDetector(TIMEOUT, "default", ignored)
+        return not stalled_after(detector, 20 * TIMEOUT) and detector.tick(3600)
+
+    def update():
+        with progress.Watched():
+            Job.objects.filter(pk=job.pk).update(priority=2)
+
+    second_connection.set_autocommit(False)
+    with second_connection.cursor() as cursor:
+        cursor.execute("UPDATE leasequeue_job SET priority = 1")
+    with in_thread(update):
+        try:
+            eventually(stalls_only_after_an_hour)
+        finally:
+            second_connection.rollback()
+            second_connection.set_autocommit(True)
+
+
+@pytest.mark.parametrize("hook", ["execute wrapper", "connection_created"])
+def test_hook_of_a_connection_is_no_database_wait(detector, hook):
+    block = Block()
+
+    def wrapper(execute, *arguments):
+        block()
+        return execute(*arguments)
+
+    def query():
+        with progress.Watched(), contextlib.ExitStack() as stack:
+            if hook == "connection_created":
+                connection_created.connect(block)
+                stack.callback(connection_created.disconnect, block)
+            else:
+                stack.enter_context(connections["default"].execute_wrapper(wrapper))
+            Job.objects.count()
+
+    with in_thread(query), block:
+        block.wait()
+        stall_of(detector, "background")
+
+
+def test_thread_in_a_debugger_is_not_stalled(detector):
+    block = Block()
+
+    class Debugger(bdb.Bdb):
+        def user_line(self, frame):
+            block()
+            self.set_continue()
+
+    def debugged():
+        with progress.Watched():
+            Debugger().runcall(plain)
+
+    with in_thread(debugged), block:
+        block.wait()
+        assert not stalled_after(detector, 1e6)
+
+
+@pytest.mark.parametrize(("delay", "is_stalled"), [(0, True), (3600, False)])
+def test_late_ticks_do_not_count(monkeypatch, delay, is_stalled):
+    """Ticks are late after a suspend, a SIGSTOP, or a task's C call that held the GIL."""
+    clock = SimpleNamespace(now=itertools.count(0, delay).__next__)
+    monkeypatch.setattr(watchdog, "clock", clock)
+    reports = []
+    dog = watchdog.Watchdog(
+        0.01, "default", reports.append, None, progress.all_watched()
+    )
+    with progress.Watched():
+        dog.start()
+        eventually(lambda: len(reports) > 30)
+        dog.close()
+    assert any(reports) is is_stalled
+
+
+def test_in_process_worker_reports_its_stall_and_its_recovery(caplog, monkeypatch):
+    monkeypatch.setattr("django_leasequeue.worker.supervisor.keeper._LOOK_EVERY", 0.05)
+    job = tasks.add.dispatch(1, 2).job
+    worker = InProcess(options(), DrainProgress())
+    queryset = type(Job.objects.none())
+    with (
+        with_worker_tasks(STALL_TIMEOUT=1),
+        paused(queryset, "claim") as pause,
+        in_thread(worker.run),
+    ):
+        try:
+            pause.wait()
+            eventually(Worker.objects.stalled().exists)
+            kinds = [one.kind for one in health("default", Limits()).problems]
+            assert kinds == ["workers", "stalled"]
+            eventually(lambda: "leasequeue-loop (stalled)" in caplog.text)
+            errors = [one for one in caplog.records if one.levelno == logging.ERROR]
+            assert [one.worker for one in errors] == [worker.name]
+            pause.resume()
+            eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
+            eventually(Worker.objects.live().exists)
+            assert [one.kind for one in health("default", Limits()).problems] == [
+                "stalled"
+            ]
+        finally:
+            pause.resume()
+            worker.stop.request(Level.GRACEFUL, "the test is over")
