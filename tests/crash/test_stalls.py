@@ -76,7 +76,9 @@ def test_stalled_settler_loses_only_the_outcome_it_was_writing(
     assert "stalled" in in_flight.errors[0]["message"]
     assert child not in process.children()
     stacks = process.output.partition("has stalled:")[2]
-    assert stacks.index(f"{SETTLER} (stalled)") < stacks.index("in hang_on_request")
+    assert stacks.index(f"\n  {SETTLER} (stalled):\n") < stacks.index(
+        "in hang_on_request"
+    )
     assert "in announce_then_wait" in stacks
 
     process.send(signal.SIGTERM)

@@ -149,7 +149,7 @@ def watching(
 class LogStalls:
     """Logs the stalls of a worker that no supervisor will replace, and their ends.
 
-    `changed(is_stalled)` is called first, since logging may be the cause of the stall.
+    `changed(is_stalled)` is called at each of these.
     """
 
     def __init__(
@@ -172,12 +172,13 @@ class LogStalls:
 
 def log_stall(worker: str | None, stall: Stall, remedy: str, **extra: object) -> None:
     """Log a stall and the stacks as one error. `remedy`: a sentence without its full stop."""
+    # Not an argument, whose line breaks would be escaped.
+    stacks = textwrap.indent(stall.stacks, "  ").replace("%", "%%")
     logger.error(
-        "Worker %s has stalled: no progress in %s. %s. The stacks of its threads:\n%s",
+        f"Worker %s has stalled: no progress in %s. %s. The stacks of its threads:\n{stacks}",
         worker,
         stall.threads,
         remedy,
-        textwrap.indent(stall.stacks, "  "),
         extra={"worker": worker, "stalled_threads": stall.threads, **extra},
     )
 
