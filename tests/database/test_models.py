@@ -134,6 +134,7 @@ def test_worker_starts_as():
         "exclude": [],
         "tasks": [],
         "versions": {},
+        "stalled_at": None,
     }
 
 

@@ -339,7 +339,7 @@ def test_close_waits_no_longer_than_it_may(run, refuse):
     settling.settler.close(0.3)
     assert settling.words == {}
     assert row(run.job)["status"] == Status.RUNNING
-    settling.settler._thread.join(60)
+    settling.settler.thread.join(60)
 
 
 def _is_sqlite():

@@ -8,7 +8,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from django_leasequeue.backoff import Exponential, Fixed
 from django_leasequeue.conf import conf
-from django_leasequeue.conf.settings import PER_QUEUE, SETTINGS
+from django_leasequeue.conf.settings import PER_QUEUE, SETTINGS, Duration
 
 
 async def async_backoff(attempt):
@@ -119,7 +119,7 @@ def test_e002_key_that_no_queue_has(settings, key):
 
 
 WHOLE = sorted(key for key in SETTINGS if type(SETTINGS[key].default) is int)
-DURATIONS = sorted(key for key in SETTINGS if type(SETTINGS[key].default) is float)
+DURATIONS = sorted(key for key in SETTINGS if type(SETTINGS[key]) is Duration)
 
 
 def test_there_are_settings_of_both_kinds():
@@ -134,6 +134,7 @@ def test_there_are_settings_of_both_kinds():
             "MIDDLEWARE",
             "NOTIFY",
             "RETENTION",
+            "STALL_TIMEOUT",
             "TASK_MODULES",
             "TIMEOUT",
             "TRACING",
@@ -153,6 +154,13 @@ def test_e003_wrong_type_for_a_whole_number(settings, key, value):
 def test_e003_wrong_type_for_a_duration(settings, key, value):
     """A duration is a number of seconds or a timedelta."""
     assert found(settings, {key: value}) == ["E003"]
+
+
+@pytest.mark.parametrize(
+    ("value", "ids"), [(None, []), (1, []), (0.5, ["E004"]), ("30", ["E003"])]
+)
+def test_stall_timeout_is_none_or_at_least_a_second(settings, value, ids):
+    assert found(settings, {"STALL_TIMEOUT": value}) == ids
 
 
 @pytest.mark.parametrize("value", ["shop.background", 3, {"shop"}, [3], [None]])
