@@ -89,18 +89,18 @@ def test_with_json_the_instant_goes_to_stderr(capsys):
 
 
 def test_the_instant_is_reported_before_the_question_and_stays(capsys, monkeypatch):
-    _, new = finished(2 * DAY), finished(DAY // 2)
+    old, _ = finished(2 * DAY), finished(DAY // 2)
     monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
     with moving_clock() as clock:
 
         def confirm_much_later(question):
-            assert "24 hours ago (--until)" in capsys.readouterr().out
+            assert "24 hours ago (--since)" in capsys.readouterr().out
             clock.move(DAY)
             return "y"
 
         monkeypatch.setattr("builtins.input", confirm_much_later)
-        call_command("jobs", "delete", "--until=1d", verbosity=0)
-    assert remaining() == [new]
+        call_command("jobs", "delete", "--since=1d", verbosity=0)
+    assert remaining() == [old]
 
 
 def test_a_new_due_time_is_reported(capsys):
