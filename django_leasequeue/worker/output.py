@@ -77,6 +77,7 @@ class _Output:
         self.lines = CallQueue("leasequeue-log", _close_connections)
         self.lines.put(_call_quietly, self._clients.run, _create_cache_clients)
         self.spans = CallQueue("leasequeue-spans", _close_connections)
+        self.foreign_loggers = [logging.getLogger(name) for name in _FOREIGN_LOGGERS]
         self._hung: set[CallQueue] = set()
         self._reported_drops = {self.lines: 0, self.spans: 0}
         self._report_drops_at = self._window_ends_at = 0.0
@@ -140,6 +141,8 @@ class _Output:
 
     def _monitor(self) -> None:
         """Report hung threads and dropped output. Called in the console thread."""
+        if _active is not self:
+            return  # The logger would call the hung handler in this thread.
         for queue, culprit, consequence in (
             (self.lines, "A log handler", "Warnings and errors are copied to stderr"),
             (self.spans, "A span processor", "Spans are not exported"),
@@ -232,7 +235,7 @@ def deferred() -> Iterator[None]:
         if _active is None:
             _active, _unfinished = _unfinished or _Output(), None
             loggers.enqueue = _active.put_line
-            for other in map(logging.getLogger, _FOREIGN_LOGGERS):
+            for other in _active.foreign_loggers:
                 # Before the project's filters, and in a new list, as other threads may be logging.
                 other.filters = [_divert, *other.filters]
         output = _active
@@ -240,22 +243,25 @@ def deferred() -> Iterator[None]:
     try:
         yield
     finally:
-        is_finished = finish()
-        with _lock:
-            _users -= 1
-            is_last = _users == 0
-            if is_last:
-                _deactivate()
-                _unfinished = None if is_finished else output
-        if is_last and is_finished:
-            output.close()
+        is_finished = False
+        try:
+            is_finished = finish()
+        finally:  # A signal may interrupt the wait.
+            _leave(output, is_finished)
 
 
-def _deactivate() -> None:
-    global _active
-    _active = loggers.enqueue = None
-    for other in map(logging.getLogger, _FOREIGN_LOGGERS):
-        other.filters = [one for one in other.filters if one is not _divert]
+def _leave(output: _Output, is_finished: bool) -> None:
+    global _users, _active, _unfinished
+    with _lock:
+        _users -= 1
+        if _users:
+            return
+        _active = loggers.enqueue = None
+        _unfinished = None if is_finished else output
+        for other in output.foreign_loggers:
+            other.filters = [one for one in other.filters if one is not _divert]
+    if is_finished:
+        output.close()
 
 
 def _after_fork() -> None:

@@ -179,6 +179,18 @@ def test_errors_of_receivers_are_logged_without_waiting(signal, blocker):
             blocker.release()
 
 
+def test_django_logs_its_tasks_without_waiting(blocker, settings, caplog):
+    pytest.importorskip("django.tasks", reason="came with Django 6.0")
+    from tests import django_tasks
+
+    settings.LEASEQUEUE = django_tasks.SETTINGS
+    django_tasks.answer.enqueue()
+    django_tasks.answer_soon.enqueue()
+    caplog.set_level(logging.INFO, "django.tasks")
+    with handler(blocker, "django.tasks"):
+        drain_while_blocked(blocker, {"succeeded": 2})
+
+
 def test_jobs_end_while_a_span_processor_blocks(blocker, settings, monkeypatch):
     expected, ended, at_stop = dispatch_some(), [], []
 
