@@ -209,8 +209,9 @@ class JobTimeout(LeaseQueueError):
     """Raised inside a task, at any line, once its run has taken longer than its `timeout`.
 
     Clean up and let it propagate: the run counts as timed out, whatever the task does after
-    that. `timeout`: seconds, None in the task itself. `killed_after`: the seconds after which
-    the run's process was killed because the task kept running; None if it was not.
+    that, and a task that keeps running gets it again. `timeout`: seconds, None in the task itself.
+    `killed_after`: the seconds after which the run's process was killed because the task kept
+    running; None if it was not.
     """
 
     def __init__(self, timeout: float | None = None, killed_after: Any = None) -> None:

@@ -14,6 +14,8 @@ from tests.workers import options
 class Working:
     """Runs an executor of one thread, and notes what became of its jobs."""
 
+    is_supervised = False
+
     def __init__(self, most_held=None, **given):
         self.words, self.lines, self.running, self.wakes = {}, {}, HeldRuns(), []
         self.stop = Stop(lambda: None)

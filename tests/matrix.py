@@ -112,6 +112,7 @@ PER_DATABASE = _files(
     "settler",
     "scheduler",
     "idle_watch",
+    "statement_cancel",
 )
 # What SQLite skips or can't show, and one server is enough for: pools, sessions and their limits,
 # and a transaction that goes on after a statement was refused.

@@ -5,12 +5,13 @@ Each says '<pid> started' to helpers.Announcement once it is past every import.
 
 import asyncio
 import contextlib
+import ctypes
 import os
-import re
 import threading
 import time
 
 from django_leasequeue import task
+from tests.models import Effect
 
 SETTINGS = {"TASK_MODULES": ["tests.timeout_tasks", "tests.worker_tasks"]}
 # Seconds: enough for the toys to say that they have started, on a busy machine too.
@@ -49,9 +50,33 @@ def read_in_c(path):
 
 @task(timeout=TIMEOUT)
 def hold_the_interpreter_in_c(path):
-    """Compute in C without ever letting another thread run."""
+    """Wait in C without ever letting another thread run."""
     _started(path)
-    re.match("(a+)+$", "a" * 60 + "b")
+    hold_the_interpreter()
+
+
+def hold_the_interpreter():
+    # Unlike CDLL, PyDLL keeps the GIL during the call.
+    ctypes.PyDLL(None).sleep(3600)
+
+
+@task(timeout=TIMEOUT)
+def update_effects():
+    """Send the statement of tests.time_limits.SlowStatement."""
+    Effect.objects.update(name="changed")
+
+
+@task(timeout=TIMEOUT)
+def update_effects_beside_a_held_interpreter(path):
+    """As update_effects, and another thread takes the interpreter at the test's sign."""
+
+    def hold():
+        with open(f"{path}.go", "rb", buffering=0) as go:
+            go.read(1)
+        hold_the_interpreter()
+
+    threading.Thread(target=hold, daemon=True).start()
+    update_effects()
 
 
 @task(timeout=TIMEOUT)

@@ -81,7 +81,7 @@ class InProcess:
     whether it has a row among the workers.
     """
 
-    gives_back = True
+    gives_back, is_supervised = True, False
     # What claims the jobs; None for the usual Claimer.
     claimer: Claims | None = None
 

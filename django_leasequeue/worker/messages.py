@@ -20,7 +20,7 @@ import struct
 import tempfile
 import threading
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Protocol
 from uuid import UUID
@@ -191,6 +191,10 @@ def _anonymous_file() -> int:
 
 # --- What a child reports
 
+# Updates a run with a time limit: the seconds by which to postpone the kill, and the run's
+# database sessions as (alias, id).
+UpdateRun = Callable[[float, list[tuple[str, int]]], None]
+
 
 class SupervisorLink(Protocol):
     """What a process that runs jobs reports, so that their leases are renewed."""
@@ -211,8 +215,13 @@ class SupervisorLink(Protocol):
         `line`: a number below `most_held`, its own until its outcome is stored.
         """
 
-    def began(self, job: ClaimedJob, task: TaskOptions, deadline: float) -> None:
-        """Report that a task with a timeout is about to be called; `deadline`: see RunTimeLimit."""
+    def began(
+        self, job: ClaimedJob, task: TaskOptions, deadline: float
+    ) -> UpdateRun | None:
+        """Report that a task with a timeout is about to be called; `deadline`: see RunTimeLimit.
+
+        Return the function that updates this report, or None without a supervisor.
+        """
 
     def ended(self, job: ClaimedJob) -> None:
         """Report that this call is over, before anything is done with its result."""
@@ -223,7 +232,7 @@ class SupervisorLink(Protocol):
     def idle(self) -> None:
         """Report that nothing runs here and that the last claim found nothing due."""
 
-    def retiring(self) -> None:
+    def retiring(self, after_timeout: bool) -> None:
         """Report that this process claims no more and ends once its jobs have."""
 
     def solo_due(self) -> None:
@@ -232,6 +241,11 @@ class SupervisorLink(Protocol):
     @property
     def most_held(self) -> int:
         """How many jobs this process may hold."""
+        ...
+
+    @property
+    def is_supervised(self) -> bool:
+        """Whether a supervisor replaces this process when it ends."""
         ...
 
     @property
@@ -336,6 +350,8 @@ _SEND_WAIT = 1.0
 class PipeToSupervisor:
     """The SupervisorLink of a child: a pipe, and the memory of StartedJobs."""
 
+    is_supervised = True
+
     def __init__(self, sender: Sender, board: StartedJobs, drain: bool) -> None:
         self._sender, self._board, self._drain = sender, board, drain
         # False once the supervisor is gone.
@@ -359,7 +375,7 @@ class PipeToSupervisor:
     def started(self, job: ClaimedJob, line: int) -> None:
         self._board.write(line, job.token, job.id)
 
-    def began(self, job: ClaimedJob, task: TaskOptions, deadline: float) -> None:
+    def began(self, job: ClaimedJob, task: TaskOptions, deadline: float) -> UpdateRun:
         """See SupervisorLink.
 
         The message also says when the job is to run again if this process is killed at the
@@ -376,6 +392,13 @@ class PipeToSupervisor:
         }
         self._sender.send(message, _SEND_WAIT)
 
+        def update(postponed: float, sessions: list[tuple[str, int]]) -> None:
+            # The deadline itself moves, so that supervisors of earlier releases wait too.
+            later = {"deadline": deadline + postponed, "postponed": postponed}
+            self._sender.send({**message, **later, "sessions": sessions})
+
+        return update
+
     def ended(self, job: ClaimedJob) -> None:
         self._sender.send({"do": "ended", "token": job.token.hex, "id": job.id})
 
@@ -389,9 +412,10 @@ class PipeToSupervisor:
         if self._drain:
             self._sender.send({"do": "idle"})
 
-    def retiring(self) -> None:
+    def retiring(self, after_timeout: bool) -> None:
         """See SupervisorLink. Another child may take this one's place."""
-        self._sender.send({"do": "retiring"}, _SEND_WAIT)
+        message = {"do": "retiring", "after_timeout": after_timeout}
+        self._sender.send(message, _SEND_WAIT)
 
     def solo_due(self) -> None:
         self._sender.send({"do": "suspects"})

@@ -13,11 +13,13 @@ from django_leasequeue.states import Status
 from django_leasequeue.worker import database
 from django_leasequeue.worker.database import TimeLimit
 from tests import private_server, tasks, worker_tasks
-from tests.helpers import eventually, new_connection, together
+from tests.helpers import eventually, in_thread, new_connection, together
 from tests.job_rows import row
 from tests.models import Effect
 from tests.pooler import SESSIONS, Pooler
 from tests.server_programs import ServerMissing
+from tests.task_runs import claimed, run
+from tests.time_limits import SlowStatement, manual_limit
 from tests.workers import SETTINGS, end_leases, statuses, with_worker_tasks
 
 URL = "LEASEQUEUE_TEST_POSTGRES_URL"
@@ -75,6 +77,25 @@ def dispatch(number):
     with transaction.atomic():
         tasks.record_effect_atomically.dispatch(f"caller {number}")
     return said
+
+
+def test_a_timeout_cancels_the_statement_through_the_pooler(pooler):
+    def update():
+        connection.settings_dict = {
+            **connection.settings_dict,
+            "PORT": str(pooler.port),
+            "DISABLE_SERVER_SIDE_CURSORS": True,
+        }
+        job = claimed()
+        return run(
+            slow.run, options={"timeout": 1}, job=job, context=limit.context(job)
+        )
+
+    with manual_limit() as limit, SlowStatement() as slow, in_thread(update) as running:
+        slow.wait_until_running()
+        limit.expire()
+        assert running.result().error["exception_class"].endswith(".JobTimeout")
+        eventually(lambda: not slow.is_running())
 
 
 def test_101_every_verb_works_on_shared_sessions(worker, announcement):

@@ -5,7 +5,9 @@ import os
 import signal
 
 import pytest
+from django.db import connection
 
+from django_leasequeue import clock
 from django_leasequeue.states import Status
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.supervisor import killed_runs
@@ -14,8 +16,9 @@ from django_leasequeue.worker.threads import Level
 from tests import tasks, timeout_tasks, worker_tasks
 from tests.helpers import DEADLINE, eventually, in_thread, worker_environment
 from tests.job_rows import row
+from tests.time_limits import SlowStatement
 from tests.timeout_tasks import SETTINGS
-from tests.workers import options
+from tests.workers import gate, options, statuses
 
 # What can't be stopped by an exception.
 STUBBORN = [
@@ -26,6 +29,8 @@ STUBBORN = [
     timeout_tasks.ignore_the_cancel,
     timeout_tasks.block_the_event_loop,
 ]
+# A busy machine may take long to deliver the exception.
+PATIENT = {"LEASEQUEUE_TEST_GRACE": f"{2 * DEADLINE}"}
 
 
 @pytest.fixture(autouse=True)
@@ -84,14 +89,47 @@ def assert_done(job):
     eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
 
 
-@pytest.mark.parametrize("task", [timeout_tasks.loop, timeout_tasks.wait])
-def test_case_092_what_runs_python_is_stopped_and_its_child_goes_on(
-    worker, announcement, task
+def test_an_interrupted_child_is_replaced_while_its_other_job_finishes(
+    worker, announcement, tmp_path
 ):
-    job = task.dispatch(announcement.path).job
-    # A busy machine may take long to bring the exception to it.
-    patient = {"LEASEQUEUE_TEST_GRACE": f"{2 * DEADLINE}"}
-    process = worker("--threads=1", "--async-tasks=1", env=patient)
+    with gate(tmp_path) as shut:
+        long = worker_tasks.pass_gate.dispatch(shut.path, "long").job
+        job = timeout_tasks.loop.dispatch(announcement.path).job
+        process = worker("--threads=2", "--shutdown-timeout=0", "--drain", env=PATIENT)
+        child = pid_of(announcement.wait())
+        values = assert_timed_out(job)
+        assert "tests/timeout_tasks.py" in values["errors"][0]["traceback"]
+        assert "killed" not in values["errors"][0]["message"]
+        after = tasks.announce_then_wait.dispatch(announcement.path).job
+        assert int(announcement.wait()) != child
+        announcement.release()
+        assert_done(after)
+        shut.open()
+        assert process.wait() == 1
+        assert shut.runs() == [(str(child), "long")]
+    assert (row(long)["status"], row(long)["claims"]) == (Status.SUCCEEDED, 1)
+    assert "Drained: 2 succeeded, 1 failed." in process.output
+    assert "is killed" not in process.output
+    assert "was lost" not in process.output
+
+
+@pytest.mark.slow
+def test_stop_after_counts_across_an_interrupted_child(worker, announcement, tmp_path):
+    with gate(tmp_path) as shut:
+        worker_tasks.pass_gate.dispatch(shut.path, "long")
+        job = timeout_tasks.loop.dispatch(announcement.path).job
+        for _ in range(3):
+            tasks.add.dispatch(1, 1)
+        process = worker("--threads=2", "--stop-after=3", env=PATIENT)
+        assert_timed_out(job)
+        shut.open()
+        process.wait()
+    assert statuses() == {Status.SUCCEEDED: 2, Status.FAILED: 1, Status.PENDING: 2}
+
+
+def test_a_child_goes_on_after_a_cancelled_coroutine(worker, announcement):
+    job = timeout_tasks.wait.dispatch(announcement.path).job
+    process = worker("--threads=1", "--async-tasks=1", env=PATIENT)
     child = pid_of(announcement.wait())
     values = assert_timed_out(job)
     assert "tests/timeout_tasks.py" in values["errors"][0]["traceback"]
@@ -150,6 +188,39 @@ def test_on_timeout_fail_leaves_no_attempt(supervise, announcement):
     assert row(job)["claims"] == 1
 
 
+def test_the_kill_waits_for_the_other_jobs_of_the_child(worker, announcement, tmp_path):
+    with gate(tmp_path) as shut:
+        long = worker_tasks.pass_gate.dispatch(shut.path, "long").job
+        job = timeout_tasks.sleep_in_c.dispatch(announcement.path).job
+        worker("--threads=2", "--shutdown-timeout=0")
+        child = pid_of(announcement.wait())
+        usual_kill = clock.now() + timeout_tasks.TIMEOUT + killed_runs.GRACE
+        eventually(lambda: clock.now() > usual_kill)
+        assert_done(tasks.add.dispatch(1, 1).job)
+        # So no retry can start beside the first run.
+        assert row(job)["status"] == Status.RUNNING
+        shut.open()
+        values = assert_timed_out(job)
+        assert "its process was killed after" in values["errors"][0]["message"]
+        assert shut.runs() == [(str(child), "long")]
+    assert (row(long)["status"], row(long)["claims"]) == (Status.SUCCEEDED, 1)
+
+
+@pytest.mark.slow
+def test_a_killed_child_leaves_no_statement_running(worker, announcement):
+    """The interpreter is held, so the child can't cancel the statement itself."""
+    if connection.vendor == "sqlite":
+        pytest.skip("a statement of SQLite ends with its process")
+    task = timeout_tasks.update_effects_beside_a_held_interpreter
+    with SlowStatement() as slow:
+        job = task.dispatch(announcement.path).job
+        worker()
+        slow.wait_until_running()
+        announcement.release()
+        assert_timed_out(job)
+        eventually(lambda: not slow.is_running())
+
+
 def test_siblings_of_a_killed_child_run_again_uncounted(worker, announcement):
     """In the same child, a thread and a coroutine; and with the grace as it is."""
     siblings = [
@@ -159,7 +230,7 @@ def test_siblings_of_a_killed_child_run_again_uncounted(worker, announcement):
     process = worker("--threads=2", "--async-tasks=2", "--shutdown-timeout=0")
     before = {announcement.wait() for _ in siblings}
     assert len(before) == 1
-    job = timeout_tasks.sleep_in_c.dispatch(announcement.path).job
+    job = timeout_tasks.hold_the_interpreter_in_c.dispatch(announcement.path).job
     pid_of(announcement.wait())
     # None of them has done anything wrong, so they are back at once.
     after = {announcement.wait() for _ in siblings}

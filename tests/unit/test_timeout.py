@@ -1,7 +1,6 @@
 """Time limits: when a run has timed out, and that JobTimeout comes nowhere but in its task."""
 
 import asyncio
-import contextlib
 import json
 import sys
 import threading
@@ -23,16 +22,12 @@ from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.messages import PipeToSupervisor
-from django_leasequeue.worker.run import runner, timeout
-from django_leasequeue.worker.run.timeout import (
-    Deadlines,
-    InterruptThread,
-    RunTimeLimit,
-)
+from django_leasequeue.worker.run import runner
+from django_leasequeue.worker.run.timeout import Deadlines, RunTimeLimit
 from django_leasequeue.worker.supervisor.child_pool import ChildPlace
 from django_leasequeue.worker.supervisor.killed_runs import GRACE, TimedRun
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
-from tests.helpers import DEADLINE, Background, eventually, in_thread, paused
+from tests.helpers import DEADLINE, Background, eventually
 from tests.task_runs import arun, arun_here, claimed, context_of, registered, run
 from tests.workers import options as worker_options
 
@@ -51,9 +46,9 @@ def deadlines():
     made.close()
 
 
-def limited(job, seconds, deadlines=None, **reports):
+def limited(job, seconds, deadlines=None):
     """The context of a run with a time limit."""
-    limit = RunTimeLimit(seconds, deadlines, **reports)
+    limit = RunTimeLimit(seconds, deadlines)
     return JobContext(job, None, threading.Event(), limit)
 
 
@@ -142,15 +137,6 @@ def test_a_context_made_without_a_worker_has_the_tasks_own_timeout():
     context = JobContext(claimed(), options(timeout=30), threading.Event())
     context.limit.start()
     assert context.deadline <= clock.now() + 30
-
-
-def test_start_and_end_are_reported_around_the_call():
-    told, job = [], claimed()
-    context = limited(
-        job, LATER, started=lambda at: told.append(at), ended=lambda: told.append("end")
-    )
-    run(lambda: told.append("task"), job=job, context=context)
-    assert told == [context.deadline, "task", "end"]
 
 
 # --- Timed out
@@ -364,7 +350,7 @@ def restless():
 
 
 def spin(until):
-    # A loop of its own: see interruptions._loop.
+    # A loop of its own: see interrupts._spin.
     while clock.now() < until:
         pass
 
@@ -382,17 +368,27 @@ def work(seen):
         seen.append(error)
 
 
+def is_interrupted(deadlines, deadline, until):
+    """Spin within a time limit; return whether JobTimeout was raised."""
+    limit = RunTimeLimit(deadline - clock.now(), deadlines)
+    limit.start()
+    try:
+        limit.call(lambda: spin(until))
+    except JobTimeout:
+        return True
+    finally:
+        limit.stop()
+        limit.end()
+    return False
+
+
 def test_the_race_between_deadline_and_end_hits_no_other_run(deadlines, restless):
     """Blocks that end at their deadline, a little before and a little after."""
     struck, seen = 0, [0]
     for number in range(3000):
         deadline = clock.now() + 0.0003
         until = deadline + (number % 40 - 20) * 5e-6
-        try:
-            with InterruptThread(deadlines, deadline):
-                spin(until)
-        except JobTimeout:
-            struck += 1
+        struck += is_interrupted(deadlines, deadline, until)
         work(seen)
     assert len(seen) == 1
     # Both ends of the race were seen, else it was none.
@@ -429,11 +425,7 @@ def test_several_threads_race_with_one_watcher(deadlines, restless):
         seen = [0]
         for number in range(300):
             deadline = clock.now() + 0.001
-            try:
-                with InterruptThread(deadlines, deadline):
-                    spin(deadline + (number % 20 - 10) * 1e-5)
-            except JobTimeout:
-                pass
+            is_interrupted(deadlines, deadline, deadline + (number % 20 - 10) * 1e-5)
             work(seen)
         return len(seen)
 
@@ -472,52 +464,6 @@ def test_coroutines_that_end_at_their_deadline_leave_the_next_one_alone(
     assert kinds == {Succeeded, Failed}
 
 
-def test_one_that_the_task_swallowed_leaves_nothing_behind(deadlines):
-    seen = [0]
-    with InterruptThread(deadlines, clock.now() + SOON), pytest.raises(JobTimeout):
-        loop()
-    work(seen)
-    assert len(seen) == 1
-
-
-def test_a_block_does_not_end_in_the_middle_of_a_strike(deadlines):
-    """The strike has been decided; if the block ended now, it would hit what follows."""
-    entered, leave, seen, blocks = threading.Event(), threading.Event(), [0], []
-
-    def work_then_more():
-        blocks.append(InterruptThread(deadlines, clock.now() + LATER))
-        with contextlib.suppress(JobTimeout), blocks[0]:
-            entered.set()
-            leave.wait(DEADLINE)
-        work(seen)
-
-    def is_ending():
-        frame = sys._current_frames()[worker.thread.ident]
-        return frame.f_code.co_name == "__exit__"
-
-    with (
-        paused(timeout, "_raise_in") as strike,
-        in_thread(work_then_more) as worker,
-    ):
-        assert entered.wait(DEADLINE)
-        with in_thread(blocks[0].strike):
-            strike.wait()
-            leave.set()
-            eventually(is_ending)
-            strike.resume()
-    assert len(seen) == 1
-
-
-def test_a_strike_after_the_end_does_nothing(deadlines):
-    limit = InterruptThread(deadlines, clock.now() + LATER)
-    with limit:
-        pass
-    limit.strike()
-    seen = [0]
-    work(seen)
-    assert len(seen) == 1
-
-
 # --- The thread that strikes
 
 
@@ -525,7 +471,7 @@ class Item:
     def __init__(self, deadline):
         self.deadline, self.struck = deadline, threading.Event()
 
-    def strike(self):
+    def check(self):
         self.struck.set()
 
 
@@ -536,7 +482,7 @@ def test_each_is_struck_once_its_time_has_come(deadlines):
         Item(clock.now() - 1),
     )
     for item in (late, soon, past):
-        deadlines.add(item)
+        deadlines.add(item, item.deadline)
     assert past.struck.wait(DEADLINE)
     assert soon.struck.wait(DEADLINE)
     assert clock.now() >= soon.deadline
@@ -547,22 +493,22 @@ def test_what_is_discarded_is_never_struck(deadlines, monkeypatch):
     now = [clock.now()]
     monkeypatch.setattr(clock, "now", lambda: now[0])
     gone, after = Item(now[0] + 1), Item(now[0] + 2)
-    deadlines.add(gone)
-    deadlines.add(after)
+    deadlines.add(gone, gone.deadline)
+    deadlines.add(after, after.deadline)
     deadlines.discard(gone)
     deadlines.discard(gone)
     now[0] += 3
-    deadlines.add(Item(now[0] - 60))  # which wakes it
+    deadlines.add(Item(0), now[0] - 60)  # which wakes it
     assert after.struck.wait(DEADLINE)
     assert not gone.struck.is_set()
 
 
 def test_an_earlier_deadline_shortens_the_sleep(deadlines, monkeypatch):
-    monkeypatch.setattr("django_leasequeue.worker.run.timeout._LOOK_EVERY", LATER)
-    deadlines.add(Item(clock.now() + LATER))
+    monkeypatch.setattr("django_leasequeue.worker.run.timeout._MAX_SLEEP", LATER)
+    deadlines.add(Item(0), clock.now() + LATER)
     for _ in range(20):
         item = Item(clock.now() + 0.001)
-        deadlines.add(item)
+        deadlines.add(item, item.deadline)
         assert item.struck.wait(DEADLINE)
 
 
@@ -602,6 +548,17 @@ def test_a_child_reports_when_to_kill_it_and_what_is_to_follow(given, fields, wa
     pipe.reports.began(job, options(timeout=2, **given), 100.0)
     assert pipe.heard() == [TimedRun(job.token, job.id, 2.0, 100.0, wait)]
     assert pipe.heard()[0].kill_at == 100.0 + GRACE
+
+
+def test_an_update_postpones_the_kill_for_old_supervisors_too():
+    pipe, job = Pipe(), claimed()
+    update = pipe.reports.began(job, options(timeout=2), 100.0)
+    update(7.0, [("default", 12)])
+    # Earlier releases kill at the reported deadline plus GRACE.
+    assert pipe.lines[-1]["deadline"] == 107.0
+    [run] = pipe.heard()
+    assert (run.deadline, run.kill_at) == (100.0, 107.0 + GRACE)
+    assert run.sessions == (("default", 12),)
 
 
 @pytest.mark.parametrize("last", ["ended", "finished"])

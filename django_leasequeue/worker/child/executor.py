@@ -22,7 +22,6 @@ from django_leasequeue.jobs.settle import SettleResult, Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Outcome, Released
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker import output
 from django_leasequeue.worker.child.background import RunCounter
 from django_leasequeue.worker.child.claimer import HORIZON, PATIENCE, ClaimAhead
@@ -34,6 +33,7 @@ from django_leasequeue.worker.child.runs import (
     ThreadPool,
 )
 from django_leasequeue.worker.child.settler import Settler
+from django_leasequeue.worker.child.time_limits import TimeLimits
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.database import DatabaseReach
 from django_leasequeue.worker.log import log_about, log_start, logger
@@ -50,7 +50,6 @@ from django_leasequeue.worker.run import (
 from django_leasequeue.worker.run.callbacks import CallbackThreads, warn_not_called
 from django_leasequeue.worker.run.outcome import failure, let_go
 from django_leasequeue.worker.run.store import ProgressWriter, StepStore
-from django_leasequeue.worker.run.timeout import NO_TIME_LIMIT, Deadlines, RunTimeLimit
 from django_leasequeue.worker.threads import Stop, untraced
 
 # Seconds that threads have to close their connections.
@@ -89,7 +88,7 @@ class Executor:
         )
         self._steps = StepStore(options.database)
         self._settler = Settler(options.database, self._settled, lambda: self.free < 0)
-        self._deadlines = Deadlines()
+        self.time_limits = TimeLimits(leases, running, stop)
         self._threads = ThreadPool(options.threads, self._run, self._freed)
         self._coroutines = CoroutinePool(
             options.async_tasks, self._arun_watched, self._freed
@@ -142,6 +141,10 @@ class Executor:
         held = len(self._running)
         return self._callbacks.have_enough or held > self._most_held - LARGEST_CLAIM
 
+    @property
+    def _starts_no_jobs(self) -> bool:
+        return self._stop.asked or self.time_limits.is_retiring
+
     def _ahead(self) -> int:
         """Return how many jobs to claim beyond the free places."""
         if not self._may_claim_ahead:
@@ -157,11 +160,11 @@ class Executor:
         return self._forecast.ahead(min(parts))
 
     def start(self, jobs: list[ClaimedJob]) -> None:
-        """Run jobs as places become free, or give them back if a stop was asked for."""
+        """Run jobs as places become free, or release them if this process starts no more."""
         now = clock.now()
         runs = [self._run_of(job, now) for job in jobs]
         self._running.add(runs)
-        if self._stop.asked:
+        if self._starts_no_jobs:
             for run in runs:
                 self._ended(run, Released())
             return
@@ -175,7 +178,8 @@ class Executor:
 
     def give_back_late(self) -> None:
         """Give back the jobs that should have started by now, for others to run."""
-        for run in self._running.close_late(HORIZON + PATIENCE):
+        seconds = 0 if self.time_limits.is_retiring else HORIZON + PATIENCE
+        for run in self._running.close_late(seconds):
             self._settler.put(run, Released())
 
     def call_for_killed(self) -> None:
@@ -220,7 +224,7 @@ class Executor:
         self._steps.close(_CLOSING)
         self._coroutines.close(_CANCELLING if left else _CLOSING)
         self._threads.close(0 if left or self._in_on_commit else _CLOSING)
-        self._deadlines.close()
+        self.time_limits.close()
         # Those that have arrived since then, if any.
         warn_not_called(self._running.take_killed())
         return calling
@@ -230,7 +234,8 @@ class Executor:
             task = registry.get(job.task)
         except UnknownTask:
             task = None  # the runner returns the outcome for that
-        context = JobContext(job, task, self._is_stopping, self._time_limit(job, task))
+        limit = self.time_limits.limit_for(job, task)
+        context = JobContext(job, task, self._is_stopping, limit)
         context.step_store, context.database = self._steps, self._database
         run = Run(job, task, context, came_at)
         if (task and task.takes_context) or middleware.loaded():
@@ -238,14 +243,6 @@ class Executor:
             # time to collect.
             context.on_progress = partial(self._progress.put, run)
         return run
-
-    def _time_limit(self, job: ClaimedJob, task: TaskOptions | None) -> RunTimeLimit:
-        timeout = None if task is None else task.timeout_in(job.queue, job.timeout)
-        if task is None or timeout is None:
-            return NO_TIME_LIMIT
-        started = partial(self._leases.began, job, task)
-        ended = partial(self._leases.ended, job)
-        return RunTimeLimit(timeout, self._deadlines, started, ended)
 
     def _run(self, run: Run) -> None:
         """Run a job in this thread."""
@@ -270,7 +267,7 @@ class Executor:
         is_lost = run.context.told_why is not None or not run.job.is_held
         # Whether such a job has expired, the database's clock decides once it is given back.
         is_late = run.job.start_by is not None and clock.now() >= run.job.start_by
-        if self._stop.asked or is_lost or is_late or self._reach.is_lost:
+        if self._starts_no_jobs or is_lost or is_late or self._reach.is_lost:
             # Given back, if this process still has the lease.
             self._ended(run, Released())
             return False

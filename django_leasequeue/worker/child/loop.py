@@ -121,9 +121,10 @@ class Loop:
                 watched.step()
             for thread in self._background:
                 thread.stop()
+            # With --stop-after, the next child's share is known only once this one has ended.
+            if self._stop.retires and not self._stop.asked and self._left is None:
+                self._leases.retiring(self._executor.time_limits.is_retiring)
             self._log_end()
-            if self._stop.retires and not self._stop.asked:
-                self._leases.retiring()
             self._claimer.close()
             self._wait_for_runs()
             watched.extra_seconds = _MAX_CLOSE_SECONDS

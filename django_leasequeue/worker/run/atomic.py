@@ -30,7 +30,7 @@ from django_leasequeue.worker.progress import Paused, Watched, current_runs
 from django_leasequeue.worker.run import own_lease
 from django_leasequeue.worker.run.connections import ForkBarrier, JobConnections
 from django_leasequeue.worker.run.middleware import MiddlewareStack, around
-from django_leasequeue.worker.run.outcome import error_entry, failure, let_go
+from django_leasequeue.worker.run.outcome import error_entry, failure, let_go, timed_out
 from django_leasequeue.worker.run.runner import (
     Call,
     perform_within,
@@ -80,10 +80,14 @@ def run_and_settle(
         # Outside of the transaction, which an error in it could break.
         within = around(job, context)
         own = JobConnections(in_middleware=within is not None)
-        with within or nullcontext(), own:
-            ended = _Attempt(job, context, call, within, using, settle).run()
-            if context.limit.is_exceeded:
-                own.distrust()
+        with within or nullcontext():
+            try:
+                with own:
+                    ended = _Attempt(job, context, call, within, using, settle).run()
+                    if context.limit.is_exceeded:
+                        own.distrust()
+            finally:
+                context.limit.end()
         let_go(ended.outcome)
         return ended
     except Exception as error:
@@ -194,6 +198,9 @@ class _Attempt:
 
     def _undone(self, error: BaseException) -> Outcome:
         """Return the outcome of a run whose writes were rolled back by this error."""
+        if self.context.limit.was_interrupted:
+            # The interrupt broke the connection, so this is no outage.
+            return timed_out(self.job, self.call.task, error)
         connection = transaction.get_connection(self.using)
         self.context.lost_database |= db.comes_of_outage(error, self.using)
         database_causes = (db.is_transient, db.is_connection_lost, db.is_unwritable)

@@ -9,7 +9,8 @@ members is named there:
   which settle refuses, or which gives the job back if the lease was still ours after all.
 - JobCancelled once a cancel was asked for: the job ends as cancelled.
 - Whatever comes of an outage of the jobs' database, Snooze, Discard and Cancel apart: the job
-  runs again, no attempt counted, up to MAX_RECOVERIES times in a row.
+  runs again, no attempt counted, up to MAX_RECOVERIES times in a row. This doesn't apply once the
+  task has been interrupted at its timeout.
 - Anything, a value included, after the task's timeout: an attempt; the job runs again
   after its backoff, while attempts are left and unless `on_timeout` is "fail".
 - Snooze: the job runs again later, no attempt counted.
@@ -113,6 +114,9 @@ def outcome_of_error(
         case JobCancelled() if context.cancel_requested:
             return Cancelled()
         case Snooze() | Discard() | Cancel() | UnsupportedResult():
+            pass
+        case _ if context.limit.was_interrupted:
+            # An interrupt can break the connection, which would pass for an outage.
             pass
         case _ if again := after_outage(job, task, context, error):
             return again

@@ -7,6 +7,7 @@ task does ends its own run and no more. Tasks with `atomic=True` are run by atom
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -38,6 +39,7 @@ from django_leasequeue.worker.run.outcome import (
     unknown_task,
     workers_lost,
 )
+from django_leasequeue.worker.run.timeout import RunTimeLimit
 
 # What a task returns that has done no work yet.
 _NOT_RUN = {
@@ -88,6 +90,8 @@ async def arun(
         return let_go(await _perform_here(job, context, call, threads))
     except Exception as error:
         return unexpected(job, error)
+    finally:
+        context.limit.end()
 
 
 def unexpected(job: ClaimedJob, error: Exception) -> Outcome:
@@ -146,11 +150,12 @@ def _parsed(text: str, what: str, kind: type) -> Any:
 def perform(job: ClaimedJob, context: JobContext, call: Call) -> Outcome:
     """Call the task in this thread, within the middleware; see perform_within()."""
     within = around(job, context)
-    if within is None or call.task.is_async:
-        # Of such a task the middleware is entered in the event loop.
-        return perform_within(within, job, context, call)
-    with within:
-        return perform_within(within, job, context, call)
+    # The middleware of an async task is entered in the event loop.
+    with nullcontext() if within is None or call.task.is_async else within:
+        try:
+            return perform_within(within, job, context, call)
+        finally:
+            context.limit.end()
 
 
 def perform_within(
@@ -158,15 +163,17 @@ def perform_within(
 ) -> Outcome:
     """Call the task in this thread, with its connections looked after.
 
-    `within`: the middleware, which has been entered, unless the task is `async def`.
+    `within`: the middleware, which has been entered, unless the task is `async def`. The caller
+    ends the time limit.
     """
     with JobConnections(in_middleware=within is not None) as own:
-        if call.task.is_async:
-            # Around it all: what the task raises must not reach the event loop, which
-            # SystemExit and KeyboardInterrupt would end.
-            outcome = async_to_sync(_awaited)(within, job, context, call)
-        else:
-            outcome = _called(within, job, context, call)
+        with context.limit.track_connections():
+            if call.task.is_async:
+                # Around it all: what the task raises must not reach the event loop, which
+                # SystemExit and KeyboardInterrupt would end.
+                outcome = async_to_sync(_awaited)(within, job, context, call)
+            else:
+                outcome = _called(within, job, context, call)
         if context.limit.is_exceeded or context.lost_database:
             # The task may have been interrupted in the middle of a statement, or the
             # connection lead to a server that takes no writes any more.
@@ -176,12 +183,27 @@ def perform_within(
     return outcome
 
 
+class _TrackedConnections(CoroutineConnections):
+    """The connections of an async task, whose statements are cancelled at its deadline."""
+
+    def __init__(self, threads: ConnectionThreads, limit: RunTimeLimit) -> None:
+        super().__init__(threads)
+        self._limit = limit
+
+    def submit(self, call: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
+        return super().submit(self._call_tracked, partial(call, *args, **kwargs))
+
+    def _call_tracked(self, call: Callable[[], Any]) -> Any:
+        with self._limit.track_connections():
+            return call()
+
+
 async def _perform_here(
     job: ClaimedJob, context: JobContext, call: Call, threads: ConnectionThreads
 ) -> Outcome:
     """Await an `async def` task in this event loop; see arun()."""
     within = around(job, context)
-    async with CoroutineConnections(threads) as own:
+    async with _TrackedConnections(threads, context.limit) as own:
         # In an asyncio.Task of its own, so that a task that cancels itself is told apart from a
         # caller that cancels this run.
         running = asyncio.create_task(
@@ -208,11 +230,7 @@ def _called(
     try:
         try:
             with ForkBarrier():
-                if limit.deadline is None:
-                    value = call.function()
-                else:
-                    with limit.in_thread():
-                        value = call.function()
+                value = limit.call(call.function)
             value = value_to_store(call, value)
         except BaseException as error:
             limit.stop()
@@ -226,7 +244,7 @@ def _called(
             steps.finish(_patience(context, outcome))
         return outcome
     finally:
-        limit.end()
+        _end_if_in_time(limit)
         job_spec.leave(before)
 
 
@@ -265,8 +283,18 @@ async def _awaited(
                 await steps.afinish(_patience(context, outcome))
             return outcome
         finally:
-            limit.end()
+            _end_if_in_time(limit)
             job_spec.leave(before)
+
+
+def _end_if_in_time(limit: RunTimeLimit) -> None:
+    """End the time limit, unless the run has timed out.
+
+    Then the limit lasts until the run's connections are closed. That can hang on a lock that the
+    interrupt left held, or on a sync_to_async() call that outlasts its coroutine.
+    """
+    if not limit.is_exceeded:
+        limit.end()
 
 
 def _patience(context: JobContext, outcome: Outcome) -> float | None:

@@ -216,7 +216,8 @@ class Steps:
     ) -> Any:
         """Call a plain function, outside of any transaction."""
         self._refuse_where_nothing_lasts(name)
-        value = func(*args, **kwargs)
+        with self._context.limit.track_connections():
+            value = func(*args, **kwargs)
         # Once more, since the function may have left a transaction open.
         self._refuse_where_nothing_lasts(name)
         return value

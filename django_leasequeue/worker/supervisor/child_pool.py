@@ -20,6 +20,9 @@ _FIRST_PAUSE = 0.5
 _LONGEST_PAUSE = 30.0
 # A child that ran for so long, in seconds, was no part of a row of instant deaths.
 _STEADY = 60.0
+# How many retired children a place may have after timeouts. With only one, two long jobs beside
+# two timeouts would leave the place idle; with no limit, a storm of timeouts would fill the memory.
+MAX_RETIRED_AFTER_TIMEOUTS = 4
 
 
 class ChildPlace:
@@ -76,6 +79,14 @@ class ChildPlace:
             # Children that started together are not to be replaced together.
             max_jobs = random.randint(max(1, max_jobs - max_jobs // 5), max_jobs)
         return replace(of_worker, stop_after=self.share, max_jobs=max_jobs)
+
+    @property
+    def may_retire(self) -> bool:
+        """Whether its child claims no more, and there is room for a successor beside it."""
+        if self.child is None or not self.child.is_retiring:
+            return False
+        after_timeout = self.child.retires_after_timeout
+        return len(self.retired) < (MAX_RETIRED_AFTER_TIMEOUTS if after_timeout else 1)
 
     def retire(self) -> None:
         """Let the next child start though this one still has jobs."""

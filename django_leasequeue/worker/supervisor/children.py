@@ -60,6 +60,8 @@ class ChildProcess:
         # Whether it has run a job to its end; whether it claims no more; and whether another
         # child has its place already.
         self.has_finished = self.is_retiring = self.was_replaced = False
+        # Whether it retires because one of its runs has timed out.
+        self.retires_after_timeout = False
         # When to kill it, by `clock.now()`; and whether that was done.
         self.kill_at: float | None = None
         self.was_killed = False
@@ -174,7 +176,7 @@ class ChildProcess:
         self.overdue = [
             TimedOutRun(run, run.timeout + now - run.deadline)
             for run in self.timed.values()
-            if run.kill_at <= now
+            if run.deadline <= now
         ]
         self.was_killed = True
         self._process.kill()

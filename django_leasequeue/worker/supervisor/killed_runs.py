@@ -1,21 +1,23 @@
 """Runs that did not stop at their timeout, and are ended by killing their child process.
 
-The supervisor stores their outcome, but runs no code of the project's, so another child calls their
-callbacks. The other jobs of the dead child are given back: see lease_table.OrphanedJobs.
+The supervisor cancels their statements and stores their outcome. It runs no code of the project's,
+so another child calls their callbacks. The other jobs of the dead child are released: see
+lease_table.OrphanedJobs.
 """
 
 from contextlib import suppress
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from datetime import timedelta
-from threading import Event
+from threading import Event, Thread
 from typing import Any
 from uuid import UUID, uuid4
 
-from django.db import Error
+from django.db import Error, connections
 from django.db.models import ExpressionWrapper, F, TextField
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
+from django_leasequeue.db.statement_cancel import cancel_session_statement
 from django_leasequeue.exceptions import JobTimeout, UnknownTask
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs.claimed_job import ClaimedJob
@@ -29,10 +31,11 @@ from django_leasequeue.worker.child.runs import KilledRun, Run
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.log import log_outcome
 from django_leasequeue.worker.run.outcome import error_entry, failed
+from django_leasequeue.worker.run.statement_cancel import log_cancel_failure
+from django_leasequeue.worker.run.timeout import GRACE
 
-# Seconds after its deadline that a run has to stop by itself: enough for a task to clean up
-# after JobTimeout, and for a child on a busy machine to say that the run has ended.
-GRACE = 5.0
+# Seconds for which a retry waits for the cancel of the killed run's statements.
+_MAX_CANCEL_WAIT = 5.0
 _ARGUMENTS = ("args", "kwargs", "meta")
 # The other columns that a ClaimedJob has, by the same names.
 _OTHERS = {one.name for one in fields(ClaimedJob)} - {*_ARGUMENTS}
@@ -54,38 +57,51 @@ class TimedRun:
     deadline: float
     # Seconds until the job is to run again if this run times out; None if it fails then.
     wait: float | None
+    # Seconds by which the child has postponed the kill: see child/time_limits.py.
+    postponed: float = 0.0
+    # The run's database sessions as (alias, id), all opened before `reported_at`.
+    sessions: tuple[tuple[str, int], ...] = ()
+    reported_at: float = field(default_factory=clock.now, compare=False)
 
     @classmethod
     def from_report(cls, report: dict[str, Any]) -> "TimedRun":
         """Return the run that a child reports: see PipeToSupervisor.began."""
+        postponed = report.get("postponed", 0.0)
         return cls(
             UUID(report["token"]),
             report["id"],
             report["timeout"],
-            report["deadline"],
+            report["deadline"] - postponed,
             report["wait"],
+            postponed,
+            tuple((alias, session) for alias, session in report.get("sessions", ())),
         )
 
     @property
     def kill_at(self) -> float:
         """When to kill its child, by `clock.now()`."""
-        return self.deadline + GRACE
+        return self.deadline + self.postponed + GRACE
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class TimedOutRun:
     """A run for which its child was killed, `seconds` after the run began."""
 
     run: TimedRun
     seconds: float
+    # Cancels the run's statements, and until when to wait for that.
+    _canceller: Thread | None = None
+    _cancel_until: float = 0.0
 
     def settle(self, database: str) -> tuple[Verdict, KilledRun | None]:
         """Store that it has timed out, in place of its child, which must be dead by now.
 
         Returns the verdict, and the run if its outcome was stored. LOST: the child had stored
-        an outcome at the last moment, or the job is another worker's by now. Raises the
-        database's errors.
+        an outcome at the last moment, or the job is another worker's by now. BUSY: try again
+        later. Raises the database's errors.
         """
+        if not self._cancel_statements():
+            return Verdict.BUSY, None
         jobs, token = Job.objects.using(database), self.run.token
         mine = jobs.running().filter(pk=self.run.job_id, processing_token=token)
         job = read_claimed(mine, token, with_arguments=False)
@@ -106,6 +122,29 @@ class TimedOutRun:
         with suppress(Error):
             runs.Report(database, {(job.queue, job.task): counted}).send()
         return settled.verdict, KilledRun(job.id, job.round, outcome, job.identity)
+
+    def _cancel_statements(self) -> bool:
+        """Start cancelling the run's statements; return whether that is over.
+
+        A thread does it, so that an unreachable database doesn't delay the renewal of leases.
+        """
+        if not self.run.sessions:
+            return True
+        if self._canceller is None:
+            self._cancel_until = clock.now() + _MAX_CANCEL_WAIT
+            self._canceller = Thread(
+                target=self._send_cancels, name="leasequeue-cancel", daemon=True
+            )
+            self._canceller.start()
+        return not self._canceller.is_alive() or clock.now() >= self._cancel_until
+
+    def _send_cancels(self) -> None:
+        for alias, session in self.run.sessions:
+            age = clock.now() - self.run.reported_at
+            try:
+                cancel_session_statement(connections[alias], session, age)
+            except Exception as error:
+                log_cancel_failure(alias, error)
 
     def _outcome(self, job: ClaimedJob) -> Outcome:
         error = JobTimeout(self.run.timeout, killed_after=self.seconds)

@@ -171,7 +171,7 @@ class Supervisor:
             return
         self._memory_due_at = clock.now() + _LOOK_EVERY
         for place, child in self._pool.children():
-            # Each place has one retired child at a time: see _retire.
+            # For memory, a place retires one child at a time: see ChildPlace.may_retire.
             may_retire = not place.retired and not child.was_told
             if may_retire and child.is_too_large(most):
                 child.was_told = True
@@ -181,7 +181,7 @@ class Supervisor:
     def _retire(self, place: ChildPlace, child: ChildProcess) -> None:
         """Start the successor of a child that claims no more, while its last jobs still run."""
         child.was_told = child.is_retiring = True
-        if place.child is child and not place.retired and not self.stop.asked:
+        if place.may_retire and not self.stop.asked:
             place.retire()
 
     def _check_for_stalls(self) -> None:
@@ -309,9 +309,7 @@ class Supervisor:
         # whether another child is to follow.
         share_is_open = place.share is not None and (child.overdue or place.share == 0)
         if child.was_replaced:
-            successor = place.child
-            may_retire = not place.retired and not self.stop.asked
-            if successor is not None and successor.is_retiring and may_retire:
+            if place.may_retire and not self.stop.asked:
                 place.retire()
         elif self._options.drain or self.stop.asked or share_is_open or place.is_solo:
             # What follows waits for the jobs to be given back: see ChildPlace.vacated.
@@ -424,6 +422,7 @@ class Supervisor:
             case {"do": "changed", "path": path} if not child.was_told:
                 self._reload(path)
             case {"do": "retiring"}:
+                child.retires_after_timeout = message.get("after_timeout", False)
                 self._retire(place, child)
             case {"do": "leaving"}:
                 child.is_leaving = True

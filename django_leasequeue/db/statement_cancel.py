@@ -1,0 +1,100 @@
+"""Cancels the statement that another thread or process is running in the database."""
+
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import Any
+
+# Seconds to wait for the server at each step of a cancel request.
+_TIMEOUT = 2
+# libpq's PQTRANS_ACTIVE.
+_ACTIVE = 1
+# ER_NO_SUCH_THREAD
+_MYSQL_NO_SUCH_SESSION = 1094
+
+
+def session_id(connection: Any) -> int | None:
+    """Return the server's id of an open connection, without a query.
+
+    Return None on SQLite, and behind PgBouncer, whose ids are not the server's.
+    """
+    if connection.vendor == "mysql":
+        return int(connection.connection.thread_id())
+    if connection.vendor != "postgresql":
+        return None
+    if connection.settings_dict.get("DISABLE_SERVER_SIDE_CURSORS"):
+        return None
+    return int(connection.connection.info.backend_pid)
+
+
+def cancel_statement(
+    connection: Any, session: int | None, is_thread_idle: bool
+) -> None:
+    """Cancel the running statement, if any, of another thread's connection.
+
+    The caller must keep that thread from closing the connection meanwhile. `session`: the
+    session_id() from before the statement, since mysqlclient refuses calls on a busy connection.
+    `is_thread_idle`: whether the thread is known to be outside the driver.
+    Raise the driver's errors.
+    """
+    driver = connection.connection
+    if driver is None:
+        return
+    if connection.vendor == "postgresql":
+        # An exception can make a thread leave psycopg while its statement is still running.
+        if driver.info.transaction_status != _ACTIVE:
+            return
+        # Unlike pg_cancel_backend(), a cancel request passes through PgBouncer.
+        if hasattr(driver, "cancel_safe"):  # psycopg 3.2
+            driver.cancel_safe(timeout=_TIMEOUT)
+        else:
+            driver.cancel()
+    elif is_thread_idle:
+        return
+    elif connection.vendor == "mysql" and session is not None:
+        with _separate_cursor(connection) as cursor:
+            _kill_query(connection, cursor, session)
+    elif connection.vendor == "sqlite":
+        driver.interrupt()
+
+
+def cancel_session_statement(connection: Any, session: int, min_age: float) -> None:
+    """Cancel the running statement, if any, of a dead process's session.
+
+    Servers reuse ids, so a session that began within the last `min_age` seconds is left alone.
+    Only the settings of `connection` are used. Raise the driver's errors.
+    """
+    with _separate_cursor(connection) as cursor:
+        if connection.vendor == "postgresql":
+            cursor.execute(
+                "SELECT PG_CANCEL_BACKEND(pid) FROM pg_stat_activity WHERE pid = %s "
+                "AND backend_start <= CLOCK_TIMESTAMP() - %s * INTERVAL '1 second'",
+                [session, min_age],
+            )
+            return
+        # MySQL reuses ids only after a restart. Its uptime is in whole seconds.
+        cursor.execute("SHOW GLOBAL STATUS LIKE 'Uptime'")
+        if int(cursor.fetchone()[1]) + 1 >= min_age:
+            _kill_query(connection, cursor, session)
+
+
+def _kill_query(connection: Any, cursor: Any, session: int) -> None:
+    try:
+        cursor.execute(f"KILL QUERY {session:d}")
+    except connection.Database.Error as error:
+        if error.args[0] != _MYSQL_NO_SUCH_SESSION:
+            raise
+
+
+@contextmanager
+def _separate_cursor(connection: Any) -> Iterator[Any]:
+    """Yield a driver's cursor on a new connection with the same settings, and short timeouts."""
+    other = connection.copy()
+    options = other.settings_dict["OPTIONS"]
+    # The pool may be exhausted by the very statements that are to be cancelled.
+    options.pop("pool", None)
+    options["connect_timeout"] = _TIMEOUT
+    if other.vendor == "mysql":
+        options |= {"read_timeout": _TIMEOUT, "write_timeout": _TIMEOUT}
+    driver = other.get_new_connection(other.get_connection_params())
+    with closing(driver), closing(driver.cursor()) as cursor:
+        yield cursor

@@ -1,0 +1,215 @@
+"""worker.run.interrupts: when a task is interrupted again, and what an interrupt leaves behind."""
+
+import asyncio
+import contextlib
+import logging
+import sys
+import threading
+
+import pytest
+
+from django_leasequeue.exceptions import JobTimeout
+from django_leasequeue.worker.run import interrupts, timeout
+from django_leasequeue.worker.run.interrupts import ThreadInterrupter
+from tests.helpers import DEADLINE, eventually, in_thread, paused
+from tests.task_runs import arun, claimed, run
+from tests.time_limits import manual_limit
+
+
+@pytest.fixture
+def limit(monkeypatch):
+    monkeypatch.setattr(timeout, "GRACE", 3600.0)
+    monkeypatch.setattr(timeout, "_POLL_INTERVAL", 0.005)
+    with manual_limit() as made:
+        yield made
+
+
+def error_of(task, limit, by=run):
+    job = claimed()
+    outcome = by(task, options={"timeout": 1}, job=job, context=limit.context(job))
+    assert outcome.error["exception_class"].endswith(".JobTimeout")
+    return outcome.error
+
+
+def await_interrupt(limit=None):
+    if limit is not None:
+        limit.expire()
+    eventually(lambda: False)
+
+
+def run_python():
+    for _ in range(300):
+        pass
+
+
+# --- Repeated interrupts
+
+
+def test_a_timeout_that_logging_swallows_is_raised_again_at_once(limit, capsys):
+    class Stream:
+        def write(self, text):
+            await_interrupt(limit)
+
+    logger, seen = logging.Logger("shop"), []
+    logger.addHandler(logging.StreamHandler(Stream()))
+
+    def task():
+        try:
+            logger.info("a row")
+            await_interrupt()
+        except JobTimeout as error:
+            limit.wait_for_checks()
+            seen.append(type(error))
+
+    error_of(task, limit)
+    assert "--- Logging error ---" in capsys.readouterr().err
+    assert seen == [JobTimeout]
+
+
+def test_cleanup_after_the_except_block_has_the_grace_period(limit):
+    done = []
+
+    def task():
+        with contextlib.suppress(JobTimeout):
+            await_interrupt(limit)
+        limit.wait_for_checks()
+        done.append("cleanup")
+
+    error_of(task, limit)
+    assert done == ["cleanup"]
+
+
+def test_after_the_grace_period_it_is_raised_until_the_task_ends(limit):
+    timeout.GRACE, caught = 0.0, []
+
+    def swallow(limit=None):
+        try:
+            await_interrupt(limit)
+        except JobTimeout:
+            caught.append(True)
+
+    def task():
+        swallow(limit)
+        while len(caught) < 3:
+            with contextlib.suppress(JobTimeout):
+                swallow()
+
+    error_of(task, limit)
+    assert len(caught) >= 3
+
+
+def test_a_handler_is_not_interrupted_after_the_grace_period(limit):
+    timeout.GRACE, done = 0.0, []
+
+    def task():
+        try:
+            await_interrupt(limit)
+        finally:
+            try:
+                raise OSError("an error that the cleanup handles")
+            except OSError:
+                limit.wait_for_checks()
+            done.append("cleanup")
+
+    error_of(task, limit)
+    assert done == ["cleanup"]
+
+
+def test_a_coroutine_is_cancelled_again_after_the_grace_period(limit, monkeypatch):
+    monkeypatch.setattr(interrupts, "_RECANCEL_INTERVAL", 0.0)
+    done = []
+
+    async def task():
+        limit.expire()
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.sleep(DEADLINE)
+        await asyncio.to_thread(limit.wait_for_checks)
+        done.append("cleanup")
+        timeout.GRACE = 0.0
+        await asyncio.sleep(DEADLINE)
+        done.append("not cancelled")
+
+    error_of(task, limit, by=arun)
+    assert done == ["cleanup"]
+
+
+# --- The end of the call
+
+
+def test_a_call_does_not_end_while_an_interrupt_is_being_sent():
+    entered, leave, interrupters = threading.Event(), threading.Event(), []
+
+    def task():
+        entered.set()
+        leave.wait(DEADLINE)
+
+    def call_then_more():
+        interrupters.append(ThreadInterrupter(lambda: None))
+        with contextlib.suppress(JobTimeout):
+            interrupters[0].call(task)
+        interrupters[0].close()
+        run_python()
+
+    def is_ending():
+        return sys._current_frames()[worker.thread.ident].f_code.co_name == "call"
+
+    with (
+        paused(interrupts, "_raise_in") as sending,
+        in_thread(call_then_more) as worker,
+    ):
+        assert entered.wait(DEADLINE)
+        with in_thread(interrupters[0].interrupt):
+            sending.wait()
+            leave.set()
+            eventually(is_ending)
+            sending.resume()
+        worker.result()
+
+
+def test_an_interrupt_after_the_call_does_nothing():
+    interrupted = []
+    interrupter = ThreadInterrupter(lambda: interrupted.append(True))
+    interrupter.call(run_python)
+    interrupter.interrupt()
+    run_python()
+    assert not interrupted
+
+
+# --- Locks
+
+
+def is_free(lock):
+    """Whether another thread can acquire the lock."""
+
+    def try_it():
+        is_acquired = lock.acquire(blocking=False)
+        if is_acquired:
+            lock.release()
+        return is_acquired
+
+    with in_thread(try_it) as other:
+        return other.result()
+
+
+def test_logging_locks_left_held_are_released(limit):
+    handler = logging.StreamHandler()
+
+    def task():
+        # As when the exception arrives between acquire() and `try`.
+        for lock in (handler.lock, handler.lock, logging._lock):
+            lock.acquire()
+        await_interrupt(limit)
+
+    error_of(task, limit)
+    assert is_free(handler.lock)
+    assert not logging._lock._is_owned()
+
+
+@pytest.mark.parametrize("kind", [threading.RLock, threading.Lock])
+def test_a_logging_lock_of_another_thread_stays_held(limit, kind):
+    handler = logging.StreamHandler()
+    handler.lock = kind()
+    with handler.lock:
+        with in_thread(lambda: error_of(lambda: await_interrupt(limit), limit)) as job:
+            job.result()
+        assert not is_free(handler.lock)
