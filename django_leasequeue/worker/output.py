@@ -82,6 +82,7 @@ class _Output:
         self._reported_drops = {self.lines: 0, self.spans: 0}
         self._report_drops_at = self._window_ends_at = 0.0
         self._waits = 0
+        self._was_flushed = True
         self.console = CallQueue("leasequeue-console", self._monitor)
 
     def put_line(self, line: LogLine) -> None:
@@ -112,15 +113,18 @@ class _Output:
         return self._waits <= _MAX_WAITS
 
     def flush(self, seconds: float) -> bool:
-        deadline = clock.now() + seconds
+        # A worker's end has several flushes, whose minimums must not add up.
+        minimum = _MIN_FLUSH_SECONDS if self._was_flushed else 0
+        deadline = clock.now() + max(seconds, minimum)
         self._report_drops()
         # The log comes after the spans, since an exporter's errors are logged.
         queues = self.spans, self.lines, self.console
         done = [one.wait(deadline - clock.now(), HUNG_SECONDS) for one in queues]
-        return all(done)
+        self._was_flushed = all(done)
+        return self._was_flushed
 
     def finish(self) -> bool:
-        is_flushed = self.flush(_MIN_FLUSH_SECONDS)
+        is_flushed = self.flush(0)
         if self.lines.dropped or not is_flushed:
             self.console.put(self._print_last_words, important=True)
             self.console.wait(_LAST_WORDS_SECONDS, HUNG_SECONDS)
@@ -310,10 +314,10 @@ def catch_up() -> None:
 def flush(seconds: float) -> bool:
     """Wait for the queued output; return whether it is written.
 
-    Waits for `seconds`, but at least for one, and not for a thread that hangs.
+    Waits for `seconds`, or a moment if no time is left, but not for a thread that hangs.
     """
     output = _active
-    return output is None or output.flush(max(seconds, _MIN_FLUSH_SECONDS))
+    return output is None or output.flush(seconds)
 
 
 def finish() -> bool:
