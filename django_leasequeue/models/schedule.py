@@ -1,7 +1,6 @@
 """The Schedule table: which tasks run by themselves, when, and which ticks are dealt with."""
 
 import hashlib
-import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
@@ -16,6 +15,7 @@ from django_leasequeue.dedup import check_text
 from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeField
 from django_leasequeue.jobs import schedule_changes, scheduled
 from django_leasequeue.jobs.schedule_changes import ADMIN, CODE
+from django_leasequeue.loggers import PackageLogger
 from django_leasequeue.managers import (
     Dispatch,
     VerbQuerySet,
@@ -42,7 +42,7 @@ from django_leasequeue.tasks.recurrence import (
 )
 from django_leasequeue.tasks.schedule_warnings import schedule_warnings
 
-logger = logging.getLogger("django_leasequeue.jobs")
+logger = PackageLogger("django_leasequeue.jobs")
 
 # A schedule has left the code once no worker has confirmed it for so long. Workers do so once a
 # minute; one may miss a time, and be slow.

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from django_leasequeue.models import Job
-from tests import tasks, worker_tasks
+from tests import stall_tasks, tasks, worker_tasks
 from tests.helpers import DEADLINE, eventually, worker_environment
 from tests.processes import ROOT
 from tests.workers import statuses, with_worker_tasks
@@ -36,16 +36,20 @@ def test_hung_handler_stops_neither_jobs_nor_the_exit(worker_process, where):
 
 
 @pytest.mark.slow
-def test_supervisor_with_a_hung_handler_replaces_children(worker_process):
-    """The death of a child is an ERROR in the supervisor's own log."""
-    process = worker_process("--processes=1", env=HUNG_LOG)
+def test_supervisor_with_a_hung_handler_reports_a_stall(worker_process, tmp_path):
+    """The death of the first child is an ERROR, at which the supervisor's handler hangs."""
+    process = worker_process(
+        settings={"TASK_MODULES": ["tests.stall_tasks"], "STALL_TIMEOUT": 3},
+        env={**HUNG_LOG, stall_tasks.VARIABLE: str(tmp_path)},
+    )
     process.wait_for("is ready")
     os.kill(*process.children(), signal.SIGKILL)
     process.wait_for("A log handler has not returned")
+    (tmp_path / "leasequeue-settler").touch()
     tasks.add.dispatch(1, 2)
+    process.wait_for("has stalled")
+    process.wait_for("settler.py")
     eventually(lambda: statuses() == {"succeeded": 1})
-    os.kill(*process.children(), signal.SIGUSR1)
-    process.wait_for("was lost: killed by SIGUSR1")
     process.send(signal.SIGTERM)
     assert process.wait() == 0
 

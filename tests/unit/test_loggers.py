@@ -63,9 +63,10 @@ def test_other_threads_write_at_once_beside_a_worker(queued, caplog):
     assert (queued, caplog.messages) == ([], ["Job 7"])
 
 
-def test_only_package_loggers_get_extra():
-    """A plain logger raises KeyError if the project's record factory sets one of the names."""
+def test_plain_loggers_are_only_for_web_requests_and_get_no_extra():
+    """Their handlers would block a worker, and `extra` may clash with a record factory."""
     for path in (ROOT / "django_leasequeue").rglob("*.py"):
         text = path.read_text()
         if re.search(r"^logger = logging\.getLogger", text, re.MULTILINE):
+            assert "admin" in path.parts or path.name == "views.py", path
             assert "extra=" not in text, path
