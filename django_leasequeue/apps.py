@@ -1,9 +1,10 @@
 """Set the app up as Django starts."""
 
 import contextlib
+from typing import Any
 
 import django
-from django.apps import AppConfig
+from django.apps import AppConfig, apps
 from django.conf import settings
 from django.utils.translation import gettext_lazy as _
 
@@ -16,11 +17,17 @@ class LeaseQueueConfig(AppConfig):
     verbose_name = _("Lease queue")
     default_auto_field = "django.db.models.BigAutoField"
 
+    def import_models(self) -> None:
+        """Import the models, and exclude them from ORM caches."""
+        super().import_models()
+        # The caches read their settings in their own ready(), which may run before this app's.
+        _exclude_from_orm_caches(self.label)
+
     def ready(self) -> None:
         """Register the system checks, and note which databases the settings name."""
         # Not at the top: it imports the models, which are not ready before this.
         from django_leasequeue import worker
-        from django_leasequeue.checks import databases, tasks  # noqa: F401
+        from django_leasequeue.checks import databases, other_apps, tasks  # noqa: F401
         from django_leasequeue.db.transactions import remember_names
         from django_leasequeue.jobs import dispatch
 
@@ -30,6 +37,23 @@ class LeaseQueueConfig(AppConfig):
             # Django checks its backends once something has imported it, and workers look
             # for its tasks.
             import django_leasequeue.backend  # noqa: F401
+
+
+def _exclude_from_orm_caches(label: str) -> None:
+    """Add an app to the exclusions in the settings of django-cachalot and django-cacheops.
+
+    No invalidation could keep the queue's queries fresh: their results depend on the database's
+    clock. django-cacheops would also miss every update() and raw statement.
+    """
+    project: Any = settings
+    if apps.is_installed("cachalot"):
+        excluded = getattr(settings, "CACHALOT_UNCACHABLE_APPS", ())
+        project.CACHALOT_UNCACHABLE_APPS = [*excluded, label]
+    if apps.is_installed("cacheops"):
+        # A worker also reads Django's table of migrations, which a profile for "*.*" would cache.
+        profiles = dict.fromkeys([f"{label}.*", "migrations.*"])
+        # The project's own entries take precedence. See checks/other_apps.py.
+        project.CACHEOPS = profiles | getattr(settings, "CACHEOPS", {})
 
 
 def _is_in_tasks() -> bool:

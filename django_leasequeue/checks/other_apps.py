@@ -1,0 +1,58 @@
+"""Check the settings of other apps that act on every model. See docs/other_apps.md."""
+
+from typing import Any
+
+from django.apps import apps
+from django.conf import settings
+from django.core.checks import CheckMessage, register
+from django.utils.module_loading import import_string
+
+from django_leasequeue.checks import new_message
+from django_leasequeue.models import Job
+
+
+@register("leasequeue")
+def check_cacheops(**kwargs: Any) -> list[CheckMessage]:
+    """Return a warning if django-cacheops automatically caches a table of the queue.
+
+    apps.py excludes the queue's models, but a project can override that, and a proxy model in
+    another app has its own profile.
+    """
+    if not apps.is_installed("cacheops"):
+        return []
+    profile_of = import_string("cacheops.conf.model_profile")
+    cached = [
+        model._meta.label_lower
+        for model in apps.get_models()
+        if (model._meta.concrete_model or model)._meta.app_label == Job._meta.app_label
+        and (profile_of(model) or {}).get("ops")
+    ]
+    if not cached:
+        return []
+    entries = ", ".join(f"{label!r}: None" for label in cached)
+    return [
+        new_message(
+            "W302",
+            f"django-cacheops caches {', '.join(cached)}. The queue's writes don't invalidate "
+            "that cache, so workers, wait() and your own queries would read outdated rows.",
+            f"Set these entries in CACHEOPS: {entries}.",
+        )
+    ]
+
+
+@register("leasequeue")
+def check_auditlog(**kwargs: Any) -> list[CheckMessage]:
+    """Return a warning if django-auditlog tracks jobs along with all other models."""
+    tracks_all = getattr(settings, "AUDITLOG_INCLUDE_ALL_MODELS", False)
+    if not (tracks_all and apps.is_installed("auditlog")):
+        return []
+    if not import_string("auditlog.registry.auditlog").contains(Job):
+        return []
+    return [
+        new_message(
+            "W303",
+            "django-auditlog tracks jobs. It copies each pruned job into its log, arguments "
+            "included, but misses all other changes of a job.",
+            f"Add {Job._meta.app_label!r} to AUDITLOG_EXCLUDE_TRACKING_MODELS.",
+        )
+    ]

@@ -1,0 +1,92 @@
+"""The queue works beside apps that patch the ORM, wrap cursors or listen to every model."""
+
+import json
+import signal
+import subprocess
+import sys
+from importlib.util import find_spec
+
+import pytest
+from django.db import connections
+
+from tests import documents
+from tests.helpers import DEADLINE, worker_environment
+from tests.processes import ROOT
+from tests.scratch_database import scratch_database
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(
+        not find_spec("cachalot"), reason="Needs the `other-apps` extra"
+    ),
+]
+
+
+@pytest.fixture(params=["cachalot", "cacheops"])
+def environment(request, tmp_path):
+    with scratch_database(migrated=False) as alias:
+        name = connections[alias].settings_dict["NAME"]
+        yield {
+            **worker_environment(),
+            "DJANGO_SETTINGS_MODULE": "tests.other_apps.settings",
+            "LEASEQUEUE_TEST_NAMES": json.dumps({"default": name}),
+            "LEASEQUEUE_TEST_CACHE": request.param,
+            "LEASEQUEUE_TEST_FOLDER": str(tmp_path / "cache"),
+        }
+
+
+def use(environment, *steps):
+    done = subprocess.run(
+        [sys.executable, "-m", "tests.other_apps", *steps],
+        capture_output=True,
+        text=True,
+        cwd=ROOT,
+        env=environment,
+        timeout=4 * DEADLINE,
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_dispatch_schedules_workers_and_admin(environment, worker_process):
+    use(environment, "set_up")
+    worker = worker_process(env=environment)
+    worker.wait_for("is ready")
+    use(environment, "beside_a_worker")
+    worker.send(signal.SIGTERM)
+    assert worker.wait() == 0
+    assert "Traceback" not in worker.output
+    assert "Cannot" not in worker.output
+    # Last, since the tour moves the clock and so leaves the next tick in the future.
+    use(environment, "alone")
+
+
+@pytest.fixture
+def check(tmp_path, worker_process):
+    """Return a function that adds lines to the settings, and returns the output of `check`."""
+
+    def run(lines):
+        text = f"from tests.other_apps.settings import *\n{lines}"
+        (tmp_path / "changed.py").write_text(text)
+        environment = {
+            "DJANGO_SETTINGS_MODULE": "changed",
+            "PYTHONPATH": str(tmp_path),
+            "LEASEQUEUE_TEST_CACHE": "cacheops",
+            "LEASEQUEUE_TEST_FOLDER": str(tmp_path / "cache"),
+        }
+        process = worker_process("--tag=leasequeue", command="check", env=environment)
+        assert process.wait() == 0
+        return process.output
+
+    return run
+
+
+def test_check_names_the_cacheops_entries_to_change(check):
+    output = check('CACHEOPS["leasequeue.job"] = CACHEOPS["*.*"]')
+    assert "leasequeue.W302" in output
+    assert "in CACHEOPS: 'leasequeue.job': None." in output
+
+
+def test_documented_settings_pass_the_checks(check):
+    page = (ROOT / "docs/other_apps.md").read_text()
+    assert "no issues" in check("\n".join(documents.blocks("python", page)))

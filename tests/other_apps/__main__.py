@@ -1,0 +1,92 @@
+"""Use the project: the arguments name the functions to call."""
+
+import contextlib
+import io
+import sys
+
+import django
+from django.conf import settings
+from django.contrib.auth import get_user_model
+from django.core import checks
+from django.core.management import call_command
+from django.db import connection
+from django.test import Client
+
+from tests.helpers import DEADLINE, eventually
+
+
+def logged_in():
+    client = Client()
+    client.force_login(get_user_model().objects.get())
+    return client
+
+
+def set_up():
+    # In two steps, since the app without migrations has foreign keys to those with.
+    call_command("migrate", verbosity=0)
+    call_command("migrate", run_syncdb=True, verbosity=0)
+    if settings.HAS_PGHISTORY:
+        call_command("pgtrigger", "install")
+    call_command("makemigrations", "leasequeue", check=True, verbosity=0)
+    found = checks.run_checks(databases=["default"])
+    ids = [one.id for one in found if one.id.startswith("leasequeue")]
+    assert ids == ["leasequeue.W303"]  # the project doesn't exclude jobs from auditlog
+    get_user_model().objects.create_superuser("root")
+
+
+def alone():
+    from tests import tour
+
+    with contextlib.ExitStack() as stack:
+        if settings.HAS_PGHISTORY:
+            import pghistory
+            import pgtrigger
+
+            stack.enter_context(pghistory.context(user="root"))
+            stack.enter_context(pgtrigger.ignore("other_apps.Order:kept"))
+        tour.take(logged_in())
+
+
+def beside_a_worker():
+    from django_leasequeue.models import Job, Queue, Worker
+    from tests.other_apps.models import Order
+    from tests.other_apps.tasks import tick
+
+    client = logged_in()
+    Queue.objects.pause("default")
+    answers = []
+    for _ in range(2):
+        connection.close()
+        answers.append(client.post("/order/").json())
+    # Read before the worker changes the rows, so that a cache would keep the results.
+    jobs = Job.objects.filter(pk__in=[answer["job"] for answer in answers])
+    assert [job.status for job in jobs.all()] == ["pending", "pending"]
+    first = jobs.first()
+    first.refresh_from_db()
+    Queue.objects.resume("default")
+    assert first.wait(DEADLINE) is True
+    assert jobs.wait(DEADLINE)["succeeded"] == 2
+    assert [job.status for job in jobs.all()] == ["succeeded", "succeeded"]
+
+    order = Order.objects.get(pk=answers[0]["order"])
+    assert order.state == order.history.latest().state == "shipped"
+    if settings.HAS_PGHISTORY:
+        event = order.events.get(state="shipped")
+        assert event.pgh_context.metadata == {"job": order.job_id}
+
+    ticks = Job.objects.of_task(tick).filter(status="succeeded")
+    before = ticks.count()
+    eventually(lambda: ticks.count() >= before + 2, interval=0.2)
+    assert Worker.objects.live().exists()
+    assert client.get("/queue/health/").status_code == 200
+    assert "djDebug" in client.get("/admin/leasequeue/job/dashboard/").text
+    call_command("checkjobs", stdout=io.StringIO())
+
+    jobs.remove()
+    assert not jobs.exists()
+
+
+if __name__ == "__main__":
+    django.setup()
+    for name in sys.argv[1:]:
+        globals()[name]()
