@@ -221,7 +221,7 @@ class Session:
     def make_environments(self, extras):
         newest = max(self.python_of, key=numbers)
         if self.options.matrix:
-            extras_of_newest = extras | {"deployment", "docs", "types"}
+            extras_of_newest = extras | {"deployment", "docs", "other-apps", "types"}
         else:
             extras_of_newest = extras
 
