@@ -21,6 +21,7 @@ from django_leasequeue.worker.child import executor, watchdog
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
 from django_leasequeue.worker.run import atomic, runner, store
+from django_leasequeue.worker.run.connections import JobConnections
 from django_leasequeue.worker.threads import Level
 from tests import tasks
 from tests.executor import Working
@@ -99,6 +100,10 @@ async def coroutine():
     await asyncio.sleep(0)
 
 
+async def query():
+    await Job.objects.acount()
+
+
 @pytest.mark.parametrize(
     ("function", "is_atomic", "owner", "name", "thread"),
     [
@@ -107,6 +112,7 @@ async def coroutine():
         (plain, True, atomic.own_lease, "renew_if_due", "leasequeue-1"),
         (coroutine, False, executor, "log_start", "leasequeue-async"),
         (coroutine, False, runner, "outcome_of_value", "leasequeue-async"),
+        (query, False, JobConnections, "__exit__", "leasequeue-async-db_0"),
         (plain, False, type(Job.objects.none()), "settle", "leasequeue-settler"),
     ],
 )
@@ -216,7 +222,7 @@ def test_hook_of_a_connection_is_no_database_wait(detector, hook):
         block()
         return execute(*arguments)
 
-    def query():
+    def count():
         with progress.Watched(), contextlib.ExitStack() as stack:
             if hook == "connection_created":
                 connection_created.connect(block)
@@ -225,7 +231,7 @@ def test_hook_of_a_connection_is_no_database_wait(detector, hook):
                 stack.enter_context(connections["default"].execute_wrapper(wrapper))
             Job.objects.count()
 
-    with in_thread(query), block:
+    with in_thread(count), block:
         block.wait()
         stall_of(detector, "background")
 

@@ -23,7 +23,7 @@ from django.db import connections
 from django.utils.functional import SimpleLazyObject
 
 from django_leasequeue import clock
-from django_leasequeue.worker.progress import Watched
+from django_leasequeue.worker.progress import Watched, current_runs
 from django_leasequeue.worker.run.connections import (
     IDLE,
     JobConnections,
@@ -154,6 +154,12 @@ class ConnectionThreads:
             thread.shutdown(wait=False)
 
 
+def _call_watched(function: Callable[[], object]) -> None:
+    """Call the worker's own code in a thread that otherwise runs a task's."""
+    with Watched(current_runs()):
+        function()
+
+
 class CoroutineConnections(Executor):
     """The connections of an `async def` task, for the length of the `async with` block around it.
 
@@ -176,7 +182,9 @@ class CoroutineConnections(Executor):
         if self._thread is None:
             self._thread = self._threads.take()
             # In the context of the run, by which its lease is known.
-            self._thread.submit(copy_context().run, self._connections.__enter__)
+            self._thread.submit(
+                copy_context().run, _call_watched, self._connections.__enter__
+            )
         return self._thread.submit(call, *args, **kwargs)
 
     async def __aexit__(self, kind: Any, error: Any, trace: Any) -> None:
@@ -187,7 +195,9 @@ class CoroutineConnections(Executor):
         if error is not None:
             self._connections.distrust()
         thread, own = self._thread, self._connections
-        end = asyncio.wrap_future(thread.submit(copy_context().run, own.__exit__))
+        end = asyncio.wrap_future(
+            thread.submit(copy_context().run, _call_watched, own.__exit__)
+        )
         try:
             await asyncio.shield(end)
         finally:
