@@ -30,6 +30,32 @@ def real(number: int) -> None:
     touch(number)
 
 
+@task(name="read_and_write")
+def read_and_write(number: int) -> None:
+    """A function that reads a row, saves it and counts its neighbours."""
+    row = Row.objects.get(pk=number)
+    row.changes += 1
+    row.save()
+    Row.objects.filter(pk__range=(number, number + 5)).count()
+    touch(number)
+
+
+@task(name="raw_update")
+def raw_update(number: int) -> None:
+    """A function that updates a row with raw SQL."""
+    with connections["default"].cursor() as cursor:
+        sql = "UPDATE benchmarks_row SET changes = changes + 1 WHERE id = %s"
+        cursor.execute(sql, [number])
+    touch(number)
+
+
+@task(name="atomic_real", atomic=True, timeout=60)
+def atomic_real(number: int) -> None:
+    """A function that updates a row in one transaction with its outcome."""
+    Row.objects.filter(pk=number).update(changes=F("changes") + 1)
+    touch(number)
+
+
 @task(name="anoop")
 async def anoop(number: int) -> None:
     """A coroutine."""

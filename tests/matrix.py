@@ -111,6 +111,7 @@ PER_DATABASE = _files(
     "without_migrations",
     "settler",
     "scheduler",
+    "session_reset",
     "idle_watch",
     "statement_cancel",
 )
@@ -146,6 +147,7 @@ ON_MYSQL = _files(
     "monitoring",
     "query_plans",
     "schedule_plans",
+    "session_reset",
     "settle",
 )
 # The races for the lease and the dedup id. MariaDB has all the others too.

@@ -50,13 +50,21 @@ class Workers:
 
     def memory(self) -> int:
         """Return the resident bytes of all processes of the workers' sessions."""
+        pages = sum(int(fields[21]) for fields in self._stats())
+        return pages * os.sysconf("SC_PAGE_SIZE")
+
+    def cpu_seconds(self) -> float:
+        """Return the user and system time that those processes have used."""
+        ticks = sum(int(fields[11]) + int(fields[12]) for fields in self._stats())
+        return ticks / os.sysconf("SC_CLK_TCK")
+
+    def _stats(self) -> Iterator[list[str]]:
         sessions = {process.pid for process in self._processes}
-        pages = 0
         for stat in Path("/proc").glob("[0-9]*/stat"):
             with contextlib.suppress(OSError):
                 fields = stat.read_text().rpartition(")")[2].split()
-                pages += int(fields[21]) if int(fields[3]) in sessions else 0
-        return pages * os.sysconf("SC_PAGE_SIZE")
+                if int(fields[3]) in sessions:
+                    yield fields
 
 
 @contextlib.contextmanager

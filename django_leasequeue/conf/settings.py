@@ -278,8 +278,8 @@ SETTINGS: dict[str, Setting] = {
     "THREADS": Whole(4, minimum=1, maximum=MOST["THREADS"]),
     # Half of PostgreSQL's 100 connections, if each coroutine uses the database.
     "ASYNC_TASKS": Whole(50, minimum=1, maximum=MOST["ASYNC_TASKS"]),
-    # To connect takes longer than most jobs do: 2 to 5 ms on PostgreSQL. Off for tasks that change
-    # their database session in ways that worker/run/sessions.py can't see.
+    # To connect takes longer than most jobs do: 2 to 5 ms on PostgreSQL. Off for tasks that leave
+    # state which db/session_reset.py does not reset.
     "KEEP_CONNECTIONS": Flag(True),
     # Kubernetes and Heroku kill 30 s after SIGTERM; five are left for giving jobs back.
     "SHUTDOWN_TIMEOUT": Duration(25.0),

@@ -170,14 +170,12 @@ def on_commit_before(
 _POSTGRES_OPEN = {1, 2, 3}
 # "Transaction characteristics can't be changed while a transaction is in progress"
 _MYSQL_IN_PROGRESS = 1568
-# "SAVEPOINT … does not exist": outside a transaction, making one does nothing.
-_MYSQL_NO_SAVEPOINT = 1305
 
 
 def open_transaction(connection: Any) -> bool:
     """Whether the server has a transaction open on this connection, an aborted one included.
 
-    By whatever means it was begun, such as a raw BEGIN. Costs up to two statements where
+    By whatever means it was begun, such as a raw BEGIN. Costs a statement where
     the driver can't tell. Raises a database error if the connection is lost.
     """
     driver = connection.connection
@@ -191,21 +189,16 @@ def open_transaction(connection: Any) -> bool:
 
 
 def _open_on_mysql(connection: Any) -> bool:
+    # This sets the level of the next transaction, so it names the one that Django has set.
+    level = (connection.isolation_level or "repeatable read").upper()
     try:
         with connection.cursor() as cursor:
-            if not connection.connection.get_autocommit():
-                # A savepoint would begin a transaction here. The isolation level is
-                # that of the next one, if there ever is one.
-                cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-                return False
-            cursor.execute("SAVEPOINT leasequeue_open")
-            cursor.execute("RELEASE SAVEPOINT leasequeue_open")
-            return True
+            cursor.execute(f"SET TRANSACTION ISOLATION LEVEL {level}")
     except Error as error:
-        number = error.args[0] if error.args else None
-        if number not in (_MYSQL_IN_PROGRESS, _MYSQL_NO_SAVEPOINT):
+        if error.args[:1] != (_MYSQL_IN_PROGRESS,):
             raise
-        return number == _MYSQL_IN_PROGRESS
+        return True
+    return False
 
 
 def tells_open_transaction(connection: Any) -> bool:

@@ -18,13 +18,12 @@ from django.db import (
     connections,
     transaction,
 )
-from django.test.utils import CaptureQueriesContext
 
 from django_leasequeue import Retry, Snooze
 from django_leasequeue.db import transactions
 from django_leasequeue.outcomes import Failed, RetryLater, Snoozed, Succeeded
 from django_leasequeue.worker.database import DatabaseReach
-from django_leasequeue.worker.run import connections as connections_module
+from django_leasequeue.worker.run import sessions
 from django_leasequeue.worker.run.connections import JobConnections
 from tests.helpers import eventually, failing, in_thread, together
 from tests.models import Effect
@@ -221,51 +220,7 @@ def test_what_the_database_says_of_a_transaction():
     assert transactions.open_transaction(connection) is False
 
 
-# --- What it costs
-
-
-def test_a_job_that_uses_no_connection_costs_no_statement():
-    connection.ensure_connection()
-    with CaptureQueriesContext(connection) as seen, _asked() as asked:
-        run(lambda: 1)
-    assert len(seen) == 0
-    assert asked() == 0
-
-
-def test_a_job_of_plain_statements_costs_no_other():
-    def task():
-        write("a")
-        with transaction.atomic():
-            Effect.objects.filter(name="a").update(name="b")
-        return Effect.objects.count()
-
-    run(task)
-    connection.ensure_connection()
-    with CaptureQueriesContext(connection) as seen, _asked() as asked:
-        assert run(task) == Succeeded("2")
-    own = [
-        q for q in seen.captured_queries if q["sql"].startswith(("INS", "UPD", "SEL"))
-    ]
-    assert len(own) == 3
-    assert asked() == 0
-
-
-def _asked():
-    """Count the questions that go to the server."""
-    driver_asks = not transactions.tells_open_transaction(connection)
-    patched = mock.patch.object(
-        transactions, "open_transaction", wraps=transactions.open_transaction
-    )
-
-    class Asked:
-        def __enter__(self):
-            self.mock = patched.__enter__()
-            return lambda: self.mock.call_count if driver_asks else 0
-
-        def __exit__(self, *error):
-            patched.__exit__(*error)
-
-    return Asked()
+# --- What it leaves in memory
 
 
 def test_the_log_of_statements_does_not_grow_from_job_to_job(settings):
@@ -385,15 +340,17 @@ BROKEN = (OperationalError, InterfaceError, DatabaseError)
 
 
 def test_case_095_a_connection_that_died_while_idle_does_not_fail_a_job(monkeypatch):
-    monkeypatch.setattr(connections_module, "IDLE", -1)
+    if connection.vendor == "sqlite":
+        pytest.skip("no server")
+    monkeypatch.setattr(sessions, "IDLE", -1)
     assert run(write, "a") == Succeeded("null")
-    kill(connection)
+    end(int(run(lambda: number_of(connection)).result))
     assert run(write, "b") == Succeeded("null")
     assert names() == ["a", "b"]
 
 
 def test_the_test_of_an_idle_connection_is_over_after_the_job(monkeypatch):
-    monkeypatch.setattr(connections_module, "IDLE", -1)
+    monkeypatch.setattr(sessions, "IDLE", -1)
     write("a")
     run(lambda: 1)
     assert connection.health_check_enabled is False
@@ -406,6 +363,7 @@ def test_after_an_outage_no_idle_connection_is_used_again():
         execute("SELECT 1", "other")
         kept = connections["other"].connection
     with JobConnections():
+        execute("SELECT 1", "other")
         assert connections["other"].connection is kept
     DatabaseReach("default").lose()
     with JobConnections():

@@ -13,7 +13,8 @@ from django_leasequeue.models import Job
 from django_leasequeue.worker import database
 from django_leasequeue.worker.database import DatabaseReach, TimeLimit
 from django_leasequeue.worker.run import connections as connections_module
-from django_leasequeue.worker.run.connections import JobConnections
+from django_leasequeue.worker.run import sessions
+from django_leasequeue.worker.run.connections import JobConnections, keep_connections
 from tests import tasks
 from tests.helpers import together
 
@@ -97,6 +98,7 @@ def run(task):
     """Call it as a worker does with a task, in a thread of its own."""
 
     def work():
+        keep_connections()
         with JobConnections() as mine:
             return task(mine)
 
@@ -116,23 +118,50 @@ def leaving_a_transaction(_):
     return found
 
 
-def changing_the_session(_):
-    with connections["default"].cursor() as cursor:
-        cursor.execute("SET lock_timeout = 7")
-    return session()
-
-
-@pytest.mark.parametrize(
-    "task", [interrupted, leaving_a_transaction, changing_the_session]
-)
+@pytest.mark.parametrize("task", [interrupted, leaving_a_transaction])
 def test_what_a_run_may_have_spoilt_is_replaced(pooled, task):
     """In the pool's own count as well, or each would take a slot for good."""
     assert run(task) != run(task) != run(lambda _: session())
 
 
+def session_state():
+    """Return the state of the pool's connection, and return the connection to the pool."""
+    with connections["default"].cursor() as cursor:
+        cursor.execute(
+            "SELECT PG_BACKEND_PID(), CURRENT_USER, CURRENT_SETTING('TimeZone'), "
+            "NULLIF(CURRENT_SETTING('app.tenant', TRUE), '')"
+        )
+        state = cursor.fetchone()
+    connections["default"].close()
+    return state
+
+
+@pytest.mark.parametrize("closes", [False, True])
+def test_a_session_is_reset_before_it_returns_to_the_pool(pooled, closes, monkeypatch):
+    """Even if the task returns it by close(), while other jobs are waiting for it."""
+    # With "assume_role" itself, Django waits for the pool while the pool waits for Django.
+    monkeypatch.setattr(
+        type(connections["default"]),
+        "_configure_role",
+        lambda _, driver: driver.execute("SET ROLE pg_monitor"),
+    )
+    before = alone(session_state)
+    assert before[1:] == ("pg_monitor", "UTC", None)
+
+    def task(_):
+        with connections["default"].cursor() as cursor:
+            cursor.execute("SET app.tenant = 7; SET ROLE NONE; SET TIME ZONE 'Japan'")
+        if closes:
+            connections["default"].close()
+            assert alone(session_state) == before
+
+    run(task)
+    assert alone(session_state) == before
+
+
 def test_a_connection_that_was_cut_in_the_pool_fails_no_task(pooled, monkeypatch):
     """As all are when the server starts anew."""
-    monkeypatch.setattr(connections_module, "IDLE", 0)
+    monkeypatch.setattr(sessions, "IDLE", 0)
     cut = run(lambda _: session())
     with connection.cursor() as cursor:
         cursor.execute("SELECT PG_TERMINATE_BACKEND(%s, 60000)", [cut])

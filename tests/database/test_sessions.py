@@ -1,25 +1,28 @@
 """The connections of a worker's thread: which of them the next job gets."""
 
-import contextlib
 import os
 import select
 from queue import Empty, SimpleQueue
+from unittest import mock
 
 import pytest
 from django.db import connection, connections, transaction
 from django.db.backends.signals import connection_created
 
+from django_leasequeue.db.session_reset import SessionReset
 from django_leasequeue.outcomes import Succeeded
+from django_leasequeue.signals import job_started
 from django_leasequeue.worker.child.runs import ThreadPool
+from django_leasequeue.worker.run import callbacks, sessions
 from django_leasequeue.worker.run import connections as connections_module
 from django_leasequeue.worker.run.connections import keep_connections, next_job
 from tests import tasks
 from tests.database.test_atomic import claimed_row
 from tests.database.test_atomic import run as run_atomic
-from tests.database.test_connections import end, kill, number_of
+from tests.database.test_connections import end, number_of
 from tests.helpers import DEADLINE, eventually, in_thread
 from tests.models import Effect
-from tests.task_runs import run
+from tests.task_runs import claimed, run
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -76,7 +79,9 @@ def test_the_next_job_has_the_connection_of_the_last():
     def dispatch():
         tasks.record_effect.using(dedup="one").dispatch("c")
 
-    first, *others = drivers_of(write, write, dispatch, dispatch, int, write)
+    # On SQLite a duplicate sets a PRAGMA, after which the connection is closed.
+    again = int if connection.vendor == "sqlite" else dispatch
+    first, *others = drivers_of(write, write, dispatch, again, int, write)
     assert all(other is first for other in others)
 
 
@@ -143,66 +148,14 @@ def test_the_isolation_level_of_an_atomic_task_ends_with_it(monkeypatch):
 
 def test_a_thread_that_is_no_worker_s_closes_it_after_the_job():
     assert run(write) == Succeeded("null")
-    assert connection.connection is None
-
-
-CHANGES = {
-    "postgresql": [
-        "SET lock_timeout = 7",
-        "SET TIME ZONE 'Asia/Tokyo'",
-        "SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL SERIALIZABLE",
-        "SET ROLE NONE",
-        "SET search_path = public",
-        "SELECT SET_CONFIG('app.tenant', '7', FALSE)",
-        "CREATE TEMPORARY TABLE leftover (id int)",
-        "SELECT PG_ADVISORY_LOCK(7)",
-        "LISTEN anything",
-    ],
-    "mysql": [
-        "SET time_zone = '+09:00'",
-        "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE",
-        # Of the next transaction, whichever job begins it.
-        "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE",
-        "CREATE TEMPORARY TABLE leftover (id int)",
-        "SELECT GET_LOCK('leftover', 0)",
-        "SELECT @leftover := 7",
-    ],
-    "sqlite": [
-        "PRAGMA foreign_keys = OFF",
-        "CREATE TEMPORARY TABLE leftover (id int)",
-        "ATTACH ':memory:' AS leftover",
-    ],
-}
-
-
-@pytest.mark.parametrize("sql", CHANGES[connection.vendor])
-def test_a_session_that_a_task_has_changed_is_not_handed_on(sql):
-
-    def change():
-        execute(sql)
-
-    first, second, third = drivers_of(change, change, write)
-    assert first is not second
-    assert second is not third
-
-
-def test_nor_is_one_that_it_changed_before_it_failed():
-    def work():
-        def task():
-            execute(CHANGES[connection.vendor][0])
-            raise ValueError("as asked")
-
-        run(task)
-        return connection.connection
-
-    assert in_worker(work) is None
+    assert sessions.driver_of(connections["default"]) is None
 
 
 def leave_autocommit_off():
     transaction.set_autocommit(False)
 
 
-def test_nor_is_one_without_autocommit():
+def test_a_connection_without_autocommit_is_not_reused():
     first, second = drivers_of(leave_autocommit_off, write)
     assert first is not second
 
@@ -213,21 +166,6 @@ def new_process(monkeypatch):
     connection_created.disconnect(connections_module._opened)
     monkeypatch.setattr(connections_module, "_guarding", False)
     monkeypatch.setattr(os, "register_at_fork", lambda **_: None)
-
-
-def test_what_the_project_sets_in_each_new_session_is_no_change(new_process):
-    sql = CHANGES[connection.vendor][0]
-
-    def set_up(connection, **_):
-        execute(sql, using=connection.alias)
-
-    # As that of a project, which is there before a worker runs the first job.
-    connection_created.connect(set_up)
-    try:
-        first, second = drivers_of(write, write)
-    finally:
-        connection_created.disconnect(set_up)
-    assert first is second
 
 
 def test_a_connection_from_before_the_first_job_is_looked_after(new_process):
@@ -244,15 +182,13 @@ def test_a_connection_from_before_the_first_job_is_looked_after(new_process):
     assert left.error["exception_class"].endswith("TransactionLeftOpen")
 
 
-def test_a_connection_whose_opening_failed_is_looked_after(new_process, monkeypatch):
+def test_a_connection_whose_opening_failed_is_looked_after(new_process):
     def fail(**_):
         raise ValueError("as asked")
 
     def work():
         assert run(write).error["message"] == "as asked"
         connection_created.disconnect(fail)
-        assert connection.connection is not None
-        monkeypatch.setattr(connections_module, "_ASK_EVERY", 0, raising=False)
         return run(lambda: execute("BEGIN"))
 
     # As a receiver of the project's, which is there before a worker runs the first job.
@@ -261,48 +197,119 @@ def test_a_connection_whose_opening_failed_is_looked_after(new_process, monkeypa
     assert left.error["exception_class"].endswith("TransactionLeftOpen")
 
 
-@contextlib.contextmanager
-def changing(context):
-    """Middleware that sets up the session for the task."""
-    execute(CHANGES[connection.vendor][0])
-    drivers.append(connection.connection)
-    yield
-    drivers.append(connection.connection)
+def test_a_job_that_uses_no_connection_sends_nothing():
+    def work():
+        run(write)
+        kept = sessions.driver_of(connections["default"])
+        with (
+            mock.patch.object(SessionReset, "reset") as reset,
+            mock.patch.object(connections["default"], "connect") as connect,
+        ):
+            assert run(lambda: 0) == Succeeded("0")
+        assert not reset.called
+        assert not connect.called
+        return kept, sessions.driver_of(connections["default"])
+
+    before, after = in_worker(work)
+    assert before is after is not None
 
 
-drivers = []
+def test_a_connection_is_not_reused_after_its_settings_have_changed():
+    """Projects with a database for each tenant point an alias at another database."""
+
+    def switch():
+        connection.settings_dict = connections["other"].settings_dict
+        Effect.objects.create(name="other")
+
+    drivers_of(write, switch, write)
+    assert [one.name for one in Effect.objects.using("other")] == ["other"]
+    assert [one.name for one in Effect.objects.all()] == ["b", "b"]
 
 
-@pytest.mark.parametrize("keeps", [True, False])
-def test_the_task_has_the_session_that_middleware_has_set_up(keeps, settings):
-    settings.LEASEQUEUE = {
-        "MIDDLEWARE": [f"{__name__}.changing"],
-        "KEEP_CONNECTIONS": keeps,
-    }
-    drivers.clear()
-    first, second = drivers_of(write, write)
-    assert first is not second
-    assert drivers == [first, first, second, second]
+def test_close_closes_a_kept_connection():
+    def work():
+        run(write)
+        kept = sessions.driver_of(connections["default"])
+        connections.close_all()
+        with pytest.raises(connection.Database.Error):
+            kept.cursor().execute("SELECT 1")
+
+    in_worker(work)
 
 
-def test_a_session_that_was_changed_between_two_jobs_is_not_handed_on():
-    """As by a handler that logs the start of a job through a function of the database's."""
+# --- State on Django's wrapper
+
+
+def block(execute, sql, params, many, context):
+    raise AssertionError("This execute wrapper was left by another job.")
+
+
+def set_tenant(**_):
+    connection.tenant = "acme"
+
+
+def get_tenant():
+    return getattr(connection, "tenant", None)
+
+
+@pytest.mark.parametrize("uses_database", [False, True])
+def test_attributes_and_execute_wrappers_end_with_the_job(uses_database):
+    def task():
+        if uses_database:
+            write()
+        set_tenant()
+        connection.execute_wrappers.append(block)
 
     def work():
-        seen = []
-        run(write)
-        for _ in range(2):
-            execute(CHANGES[connection.vendor][0])
-            run(lambda: seen.append(connection.connection))
-        return seen
+        return run(task), run(get_tenant), run(write)
 
-    first, second = in_worker(work)
-    assert first is not None
-    assert first is not second
+    assert in_worker(work) == (Succeeded("null"),) * 3
+
+
+def test_a_changed_attribute_is_restored():
+    def work():
+        connection.tenant = "public"
+        run(set_tenant)
+        return run(get_tenant)
+
+    assert in_worker(work) == Succeeded('"public"')
+
+
+def test_an_attribute_set_by_a_job_started_receiver_lasts_for_that_job():
+    def work():
+        job_started.connect(set_tenant)
+        try:
+            callbacks.started(claimed())
+        finally:
+            job_started.disconnect(set_tenant)
+        return run(get_tenant), run(get_tenant)
+
+    assert in_worker(work) == (Succeeded('"acme"'), Succeeded("null"))
+
+
+def test_execute_wrappers_of_connection_created_receivers_do_not_pile_up():
+    def trace(execute, *args):
+        return execute(*args)
+
+    def install(connection, **_):
+        connection.execute_wrappers.append(trace)
+
+    def count():
+        write()
+        return connection.execute_wrappers.count(trace)
+
+    connection_created.connect(install)
+    try:
+        assert in_worker(lambda: [run(count), run(count)]) == [Succeeded("1")] * 2
+    finally:
+        connection_created.disconnect(install)
+
+
+# --- Old and broken connections
 
 
 def test_one_that_is_too_old_is_not_handed_on(monkeypatch):
-    monkeypatch.setattr(connections_module, "_MAX_AGE", 0)
+    monkeypatch.setattr(sessions, "_MAX_AGE", 0)
     first, second = drivers_of(write, write)
     assert first is not second
 
@@ -314,13 +321,14 @@ def test_one_that_the_server_has_just_cut_fails_no_job():
 
     def work():
         assert run(write) == Succeeded("null")
-        mine = connection.connection
+        number = int(run(lambda: number_of(connection)).result)
+        mine = sessions.driver_of(connections["default"])
         descriptor = mine.fileno()
-        kill(connection)
+        end(number)
         assert select.select([descriptor], [], [], DEADLINE)[0]
         seen = []
         assert run(lambda: seen.append(Effect.objects.count())) == Succeeded("null")
-        return seen, connection.connection is mine
+        return seen, sessions.driver_of(connections["default"]) is mine
 
     assert in_worker(work) == ([1], False)
 
@@ -339,7 +347,7 @@ def test_nor_one_that_it_cuts_before_the_job_uses_it(monkeypatch):
         def task():
             end(*number)
             # It is a moment since the last job.
-            monkeypatch.setattr(connections_module, "IDLE", -1)
+            monkeypatch.setattr(sessions, "IDLE", -1)
             write()
 
         return run(look), run(task)
@@ -351,11 +359,11 @@ def test_a_connection_is_not_asked_between_two_jobs(monkeypatch):
     asked = []
     wrapper = type(connections["default"])
     monkeypatch.setattr(wrapper, "is_usable", lambda _: asked.append(1) or True)
-    monkeypatch.setattr(connections_module, "IDLE", 1000)
+    monkeypatch.setattr(sessions, "IDLE", 1000)
     first, second = drivers_of(write, write)
     assert first is second
     assert asked == []
-    monkeypatch.setattr(connections_module, "IDLE", -1)
+    monkeypatch.setattr(sessions, "IDLE", -1)
     drivers_of(write, write)
     assert asked == [1]
 
@@ -382,7 +390,7 @@ class Quiet:
 def test_a_thread_without_jobs_closes_its_connections():
     def work():
         assert run(write) == Succeeded("null")
-        queue = Quiet(lambda: connection.connection is not None)
+        queue = Quiet(lambda: sessions.driver_of(connections["default"]) is not None)
         return next_job(queue), queue.waits
 
     assert in_worker(work) == ("job", [(True, True), (False, False)])
@@ -393,14 +401,14 @@ def test_but_for_those_that_the_project_keeps(monkeypatch):
 
     def work():
         assert run(write) == Succeeded("null")
-        queue = Quiet(lambda: connection.connection is not None)
+        queue = Quiet(lambda: sessions.driver_of(connections["default"]) is not None)
         return next_job(queue), queue.waits
 
     assert in_worker(work) == ("job", [(False, True)])
 
 
 def test_the_threads_of_a_worker_do_so(monkeypatch):
-    monkeypatch.setattr(connections_module, "IDLE", 0)
+    monkeypatch.setattr(sessions, "IDLE", 0)
     seen = []
 
     def work(_):
@@ -410,6 +418,6 @@ def test_the_threads_of_a_worker_do_so(monkeypatch):
     pool = ThreadPool(1, work, int)
     try:
         pool.start([object()])
-        eventually(lambda: seen and seen[0].connection is None)
+        eventually(lambda: seen and sessions.driver_of(seen[0]) is None)
     finally:
         pool.close(DEADLINE)

@@ -21,9 +21,9 @@ def test_cacheops_keeps_the_projects_profiles(settings):
     profile = {"ops": "all", "timeout": 60}
     settings.CACHEOPS = {"*.*": profile}
     load_beside("cacheops")
-    assert settings.CACHEOPS == {
+    assert {
         "*.*": profile,
         "leasequeue.*": None,
         "migrations.*": None,
-    }
+    } == settings.CACHEOPS
     assert not hasattr(settings, "CACHALOT_UNCACHABLE_APPS")

@@ -79,7 +79,7 @@ def run_and_settle(
             begin()
         # Outside of the transaction, which an error in it could break.
         within = around(job, context)
-        own = JobConnections(in_middleware=within is not None)
+        own = JobConnections()
         with within or nullcontext():
             try:
                 with own:

@@ -77,7 +77,9 @@ async def astarted(job: ClaimedJob, task: TaskOptions | None, using: str) -> Non
 
 def _started_elsewhere(job: ClaimedJob, task: TaskOptions | None, using: str) -> None:
     try:
-        started(job, task, using)
+        # No task follows in this thread, so nothing that a receiver sets may be left for one.
+        with JobConnections():
+            started(job, task, using)
     finally:
         close_all()
 
@@ -377,7 +379,8 @@ def _send(name: str, job: ClaimedJob, call: Callable[[], Answers]) -> None:
     try:
         # A transaction that a receiver leaves open must not reach the job. Django logs the
         # signals of its tasks and the errors of receivers, which must not wait for a handler.
-        with JobConnections(), ForkBarrier(), worker_thread():
+        own = JobConnections(before_task=name in ("job_started", "task_started"))
+        with own, ForkBarrier(), worker_thread():
             answers = call()
     except BaseException as error:  # a receiver may raise even SystemExit
         _log_error(name, job, "a receiver, the last that was called", error)

@@ -25,12 +25,12 @@ from django.utils.functional import SimpleLazyObject
 from django_leasequeue import clock
 from django_leasequeue.worker.progress import Watched, current_runs
 from django_leasequeue.worker.run.connections import (
-    IDLE,
     JobConnections,
     close_all,
     keep_connections,
     next_job,
 )
+from django_leasequeue.worker.run.sessions import IDLE
 
 try:
     from django.tasks import task_backends

@@ -1,24 +1,17 @@
-"""Looks after the database connections of a job's thread, which the next job gets.
+"""Cleans up a thread's database connections around each job.
 
-Before and after the job, connections that broke or are too old are closed, and after it those
-whose session the task may have changed: see sessions.py. A transaction that the task left open
-is rolled back, however it was begun. A job that leaves its connections alone costs no statement.
-On PostgreSQL and SQLite none ever does; MySQL and MariaDB are asked after a job that sent other
-than plain statements.
-
-A thread of a worker keeps its connections while it has jobs to run, though Django's default, a
-CONN_MAX_AGE of 0, has a connection closed after each. Opening one takes longer than most jobs.
+A transaction that the task left open is rolled back, however it was begun. Then each connection
+that the job used is closed, or reset and kept for the next job: see sessions.py. A job that uses
+no connection costs no statement.
 
 A process that a task forks shares no connection with the worker, and is no second worker.
 """
 
 import contextlib
 import os
-import select
 import threading
 import weakref
 from collections.abc import Callable, Sequence
-from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Self, TypeVar
 
@@ -31,22 +24,14 @@ from django_leasequeue.db import transactions
 from django_leasequeue.worker import threads
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.progress import Paused, ProjectCode
-from django_leasequeue.worker.run import own_lease, sessions
+from django_leasequeue.worker.run import own_lease, pools, sessions
 
 _Item = TypeVar("_Item")
-# A connection unused for so many seconds is closed, or, if there is a job or CONN_MAX_AGE keeps it,
-# tested by its next use: servers and firewalls drop idle ones, and neither the first job after a
-# quiet night nor one that needs its connection late must fail for that.
-IDLE = 1.0
-# Seconds after which a busy thread opens a new connection where CONN_MAX_AGE is 0. It costs next
-# to nothing, and the server gets back what memory a session has gathered.
-_MAX_AGE = 60.0
 # Seconds after which a thread asks Django for its connections again.
 _ASK_EVERY = 10.0
-# For each thread its connections that are open or have been, once they were asked for.
+# For each thread: `connections`, those that Django has created; `block`, the outermost open
+# JobConnections; and `keeps`, whether it reuses connections although CONN_MAX_AGE is 0.
 _thread = threading.local()
-# When distrust_idle() was called: connections idle since before are not used again.
-_distrusted_until = -1.0
 
 
 class JobConnections:
@@ -55,27 +40,38 @@ class JobConnections:
     A transaction that is open at the start is left alone, so that a job can be run inside
     one. Neither start nor end raises.
 
-    `in_middleware`: whether this is within the block around middleware, which leaves the task the
-    sessions that it has changed.
+    Blocks may be nested, as a task's is in that of its middleware. They share their sessions,
+    which end with the outermost block.
+
+    `before_task`: whether the task follows in this thread. It then sees the attributes and execute
+    wrappers that were set in the block, and they are removed after the task.
     """
 
-    def __init__(self, *, in_middleware: bool = False) -> None:
-        self._in_middleware = in_middleware
+    def __init__(self, *, before_task: bool = False) -> None:
+        self._before_task = before_task
         #: Set by the end of the block: aliases on which a transaction was left open.
         self.left_open: list[str] = []
         self._distrusted = False
+        self._is_outermost = False
         self._before: dict[Any, _Before] = {}
 
     def __enter__(self) -> Self:
         guard()
+        self._is_outermost = getattr(_thread, "block", None) is None
+        if self._is_outermost:
+            _thread.block = self
         for connection in _of_this_thread():
             own_lease.watch(connection)
-            before = _or_drop(connection, _Before) or _Before(connection)
-            before.is_changed &= self._in_middleware
-            is_ready = before.in_transaction or before.is_changed
-            if not is_ready and connection.connection is not None:
-                _or_drop(connection, _refresh)
-            self._before[connection] = before
+            if connection.connection is not None or connection.in_atomic_block:
+                before = _or_drop(connection, _Before) or _Before(connection)
+                self._before[connection] = before
+                if before.in_transaction:
+                    continue
+            if self._is_outermost:
+                if connection.connection is not None:
+                    # Other code has used it since the last job, such as a log handler.
+                    _or_drop(connection, _release)
+                sessions.of(connection).begin_job(keep=getattr(_thread, "keeps", False))
         return self
 
     def distrust(self) -> None:
@@ -83,14 +79,21 @@ class JobConnections:
         self._distrusted = True
 
     def __exit__(self, *_: object) -> None:
+        if self._is_outermost:
+            _thread.block = None
         for connection in _of_this_thread():
-            if connection.connection is None and not connection.in_atomic_block:
-                continue
-            before = self._before.get(connection, _NEW)
-            if self._distrusted and not before.in_transaction:
-                _drop(connection)
-            elif _or_drop(connection, before.has_left_open):
-                self.left_open.append(connection.alias)
+            if connection.connection is not None or connection.in_atomic_block:
+                self._clean_up(connection, self._before.get(connection, _NEW))
+            if self._is_outermost and not self._before_task:
+                sessions.of(connection).end_job()
+
+    def _clean_up(self, connection: Any, before: "_Before") -> None:
+        if self._distrusted and not before.in_transaction:
+            _drop(connection)
+        elif _or_drop(connection, before.has_left_open):
+            self.left_open.append(connection.alias)
+        elif connection.connection is not None and not before.in_transaction:
+            _or_drop(connection, _release if self._is_outermost else _end_if_broken)
 
 
 def keep_connections() -> None:
@@ -100,6 +103,11 @@ def keep_connections() -> None:
     """
     # Before the first job, whose start may already be logged to a database.
     guard()
+    for alias in connections:
+        # Create Django's wrapper now, to know its attributes before a task changes them. A
+        # backend that can't be loaded is an error only for the tasks that use it.
+        with contextlib.suppress(Exception):
+            connections[alias]
     _of_this_thread()
     _thread.keeps = conf.keep_connections
 
@@ -116,12 +124,12 @@ def next_job(queue: SimpleQueue[_Item]) -> _Item:
     to_close = [
         connection
         for connection in _of_this_thread()
-        if connection.connection is not None
-        and connection.settings_dict["CONN_MAX_AGE"] == 0
+        if connection.settings_dict["CONN_MAX_AGE"] == 0
+        and sessions.driver_of(connection) is not None
     ]
     if to_close:
         with contextlib.suppress(Empty), Paused():
-            return queue.get(timeout=IDLE)
+            return queue.get(timeout=sessions.IDLE)
         for connection in to_close:
             _or_drop(connection, _close)
     with Paused():
@@ -136,9 +144,8 @@ def close_all() -> None:
 
 def distrust_idle() -> None:
     """Have each thread open new connections for its next job instead of those that it kept."""
-    global _distrusted_until
-    _distrusted_until = clock.now()
-    for pool in list(sessions.pools_by_alias().values()):
+    sessions.distrust_idle()
+    for pool in list(pools.pools_by_alias().values()):
         if hasattr(pool, "drain"):  # since psycopg_pool 3.3
             pool.drain()
 
@@ -176,70 +183,34 @@ def _opened(connection: Any, **_: Any) -> None:
         return  # no job has run in this thread
     if connection not in known:
         known.append(connection)
-    _session(connection).changed = False
-    _session(connection).idle_since = clock.now()
-    if (
-        getattr(_thread, "keeps", False)
-        and connection.settings_dict["CONN_MAX_AGE"] == 0
-        # A pool keeps its connections itself, for all threads.
-        and not sessions.is_pooled(connection.connection)
-    ):
-        connection.close_at += _MAX_AGE
-
-
-def _session(connection: Any) -> sessions.SessionWatch:
-    """Return what is known of the connection's session, which is watched from now on."""
-    session = getattr(connection, "leasequeue_session", None)
-    if session is None:
-        session = connection.leasequeue_session = sessions.SessionWatch()
-        # As the first: a block that adds another takes away the last one at its end.
-        connection.execute_wrappers.insert(0, session)
-    return session
+        if getattr(_thread, "block", None) is not None:
+            sessions.of(connection).begin_job(keep=False)
+    sessions.of(connection).connected()
 
 
 class _Before:
     """The state of a connection at the start of a job."""
 
     def __init__(self, connection: Any) -> None:
-        self.in_transaction = self.is_changed = False
+        self.in_transaction = False
         if connection is None:
             return
         self.atomic = connection.in_atomic_block
         self.blocks = len(connection.atomic_blocks)
         self.savepoints = len(connection.savepoint_ids)
         self.in_transaction = self.atomic or _is_manual(connection)
-        # If by middleware, for this job: the block around both closes it.
-        self.is_changed = (
-            connection.connection is not None and _session(connection).changed
-        )
 
     def has_left_open(self, connection: Any) -> bool:
-        """Whether the job left a transaction open; by then it is rolled back.
-
-        A connection that the next job must not get is closed.
-        """
+        """Roll back a transaction that the job left open; return whether there was one."""
         if self.in_transaction:
             return self._unwind(connection)
         if not connection.settings_dict["AUTOCOMMIT"]:
             # By the project's own choice there is always one.
             _roll_back(connection)
             return False
-        if connection.in_atomic_block or self._is_open(connection):
+        if connection.in_atomic_block or transactions.open_transaction(connection):
             _roll_back(connection)
             return True
-        if _session(connection).changed:
-            if not self.is_changed or _is_spoilt(connection):
-                _end(connection)
-            return False
-        connection.health_check_enabled = connection.settings_dict["CONN_HEALTH_CHECKS"]
-        connection.close_if_unusable_or_obsolete()
-        _session(connection).idle_since = clock.now()
-        return False
-
-    def _is_open(self, connection: Any) -> bool:
-        ask = _session(connection).changed or not connection.autocommit
-        if ask or transactions.tells_open_transaction(connection):
-            return transactions.open_transaction(connection)
         return False
 
     def _unwind(self, connection: Any) -> bool:
@@ -266,10 +237,16 @@ class _Before:
 _NEW = _Before(None)
 
 
-def _is_spoilt(connection: Any) -> bool:
-    """Whether middleware that has set a connection up can't go on with it after the task."""
+def _release(connection: Any) -> None:
+    """End the connection's session: reset the connection and keep it, or close it."""
+    sessions.of(connection).release()
+
+
+def _end_if_broken(connection: Any) -> None:
+    """Close a connection that middleware could not go on using after the task."""
     is_broken = connection.errors_occurred and not connection.is_usable()
-    return is_broken or not connection.autocommit
+    if is_broken or not connection.autocommit:
+        _end(connection)
 
 
 def _is_manual(connection: Any) -> bool:
@@ -280,48 +257,6 @@ def _is_manual(connection: Any) -> bool:
         return True
     tells = transactions.tells_open_transaction(connection)
     return tells and transactions.open_transaction(connection)
-
-
-def _refresh(connection: Any) -> None:
-    """Prepare a connection that was kept since the last job of this thread."""
-    if not connection.force_debug_cursor:
-        # With DEBUG on, Django keeps every statement, and forgets them at each request.
-        connection.queries_log.clear()
-    since = _session(connection).idle_since
-    if since <= _distrusted_until or _was_cut(connection.connection):
-        connection.close()
-    connection.close_if_unusable_or_obsolete()
-    # Django's own health check, before the job's first statement, which may come late or never.
-    connection.health_check_enabled, connection.health_check_done = True, False
-    if "is_usable" not in vars(connection):
-        connection.is_usable = partial(_is_usable, connection.is_usable, connection)
-
-
-def _is_usable(ask: Callable[[], bool], connection: Any) -> bool:
-    """Whether a connection answers. `ask()` sends it a statement, needless if it was just used."""
-    is_sure = not (
-        connection.errors_occurred
-        or connection.settings_dict["CONN_HEALTH_CHECKS"]
-        or _is_doubtful(_session(connection).idle_since)
-    )
-    return is_sure or ask()
-
-
-def _was_cut(driver: Any) -> bool:
-    """Whether the server has ended the session since its last answer, as far as it said so.
-
-    An idle connection has nothing to read before that. To look takes some microseconds.
-    """
-    if not hasattr(driver, "fileno") or not hasattr(select, "poll"):
-        return False  # SQLite has no server, and Windows no such look
-    poll = select.poll()
-    poll.register(driver.fileno(), select.POLLIN)
-    return bool(poll.poll(0))
-
-
-def _is_doubtful(since: float) -> bool:
-    """Whether what was idle `since` then has to be tested before it is used."""
-    return clock.now() - since > IDLE or since <= _distrusted_until
 
 
 def _roll_back(connection: Any) -> None:
@@ -338,7 +273,7 @@ def _roll_back(connection: Any) -> None:
 def _end(connection: Any) -> None:
     """Close a connection that no other job may have."""
     # A pool would only take it back, and hand it to another task as it is.
-    is_pooled = sessions.is_pooled(connection.connection)
+    is_pooled = pools.is_pooled(connection.connection)
     _or_drop(connection, _drop if is_pooled else _close)
 
 
@@ -366,8 +301,8 @@ def _drop(connection: Any) -> None:
     driver = connection.connection
     forget(connection)
     with contextlib.suppress(Exception):
-        if sessions.is_pooled(driver):
-            sessions.discard_pooled(driver)
+        if pools.is_pooled(driver):
+            pools.discard_pooled(driver)
         else:
             driver.close()
 
@@ -392,10 +327,9 @@ def guard() -> None:
     """
     global _guarding
     if not _guarding:
-        # Only now, after the project's own receivers: what these set in each new session is no
-        # change of it.
+        # Only now, so that it is called after the project's own receivers.
         connection_created.connect(_opened)
-        sessions.check_pools(_is_doubtful)
+        pools.check_pools(sessions.is_doubtful)
         if hasattr(os, "register_at_fork"):  # Windows forks nothing
             os.register_at_fork(after_in_child=_give_up_connections)
         # Last, for other threads; that two of them may come here does no harm.
@@ -429,12 +363,12 @@ class ForkBarrier(ProjectCode):
 
 def _give_up_connections() -> None:
     # Pools lead to the worker's sockets, and their threads are not here: new ones are opened.
-    pools = sessions.pools_by_alias()
-    _inherited.append(dict(pools))
-    pools.clear()
+    by_alias = pools.pools_by_alias()
+    _inherited.append(dict(by_alias))
+    by_alias.clear()
     nowhere = os.open(os.devnull, os.O_RDWR)
     for connection in list(_known):
-        driver = connection.connection
+        driver = sessions.driver_of(connection)
         if driver is None:
             continue
         _inherited.append(driver)
@@ -448,6 +382,7 @@ def _give_up_connections() -> None:
 
 def forget(connection: Any) -> None:
     """Reset Django's wrapper to a connection that was never opened; the server is not told."""
+    sessions.of(connection).forget()
     connection.connection = None
     connection.in_atomic_block = False
     connection.closed_in_transaction = False

@@ -166,7 +166,7 @@ def perform_within(
     `within`: the middleware, which has been entered, unless the task is `async def`. The caller
     ends the time limit.
     """
-    with JobConnections(in_middleware=within is not None) as own:
+    with JobConnections() as own:
         with context.limit.track_connections():
             if call.task.is_async:
                 # Around it all: what the task raises must not reach the event loop, which

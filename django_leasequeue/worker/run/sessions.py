@@ -1,203 +1,238 @@
-"""Finds database sessions that a task may have changed: the next job does not get them.
+"""Gives each job a new database session without opening a new connection for it.
 
-A session keeps settings, a role, temporary tables, variables and locks until it ends. To have the
-server forget them would cost each job a statement. So the text of each statement that goes through
-Django's cursors is looked at, and in doubt it counts as a change.
+Opening a connection takes longer than most jobs. So after a job the server resets the session
+(db/session_reset.py), and the driver's connection is detached from Django's wrapper, which then
+counts as closed. The next connect() gets that driver back, as it would get one from a pool: Django
+sets it up and sends connection_created. A wrapper that is still closed after a job was not used, by
+whatever means, and costs nothing.
 
-Not seen is what goes past them, by the driver's own connection or callproc(), and what a trigger
-does, or a function that is called for the rows of a table.
-
-Where `"pool"` in OPTIONS asks for it, Django keeps connections in a pool for all threads. The pool
-hands out what it has, counts what it has given, and knows nothing of forks.
+Packages keep state on Django's wrapper too, such as the tenant of django-tenants. Its attributes
+and execute wrappers are restored after each job.
 """
 
-import re
-import sys
-import weakref
-from collections.abc import Callable
-from functools import lru_cache, partial
+import contextlib
+import math
+import select
 from typing import Any
 
-import django
-from django.db import connections
+from django.utils.functional import cached_property
 
 from django_leasequeue import clock
+from django_leasequeue.db.session_reset import SessionReset, session_reset
+from django_leasequeue.worker.run import pools
 
-# How statements begin that read and write rows, and what Django sends around them.
-_PLAIN = (
-    "SELECT ",
-    "INSERT ",
-    "UPDATE ",
-    "DELETE ",
-    "WITH ",
-    "SHOW ",
-    "SAVEPOINT ",
-    "RELEASE SAVEPOINT ",
-    "ROLLBACK TO SAVEPOINT ",
-)
-# The same for one database: what ends with the transaction, or is what Django begins one by.
-_PLAIN_THERE = {
-    "postgresql": ("SET LOCAL ", "SET TRANSACTION ", "SET CONSTRAINTS "),
-    "sqlite": ("BEGIN",),
-}
-# What leaves something behind in a statement that is plain otherwise.
-_CHANGES = (
-    "SET_CONFIG(",
-    "PG_SETTINGS",  # to update this view is to set them
-    "SETSEED(",
-    "SET_LIMIT(",
-    "PG_TEMP",
-    "INTO TEMP",
-    "ADVISORY_LOCK",  # one of a transaction is an ADVISORY_XACT_LOCK
-    "DBLINK_CONNECT",
-    "GET_LOCK(",
-    "INTO @",
-    ":=",
-)
-# A setting for the length of the transaction, with one level of parentheses in its value.
-_SET_LOCALLY = re.compile(r"SET_CONFIG\((?:[^()]|\([^()]*\))*, ?TRUE\)")
-# Functions that may be called without a table and change nothing. Any other, such as a project's
-# set_tenant(7), may be there to change the session.
-_HARMLESS = {
-    "CAST",
-    "COALESCE",
-    "CONNECTION_ID",
-    "CURRENT_SETTING",
-    "EXTRACT",
-    "GENERATE_SERIES",
-    "JSON_EACH",
-    "LAST_INSERT_ID",
-    "NEXTVAL",
-    "NOW",
-    "PG_BACKEND_PID",
-    "PG_GET_SERIAL_SEQUENCE",
-    "STATEMENT_TIMESTAMP",
-    "STRFTIME",
-    "UNNEST",
-    "UTC_TIMESTAMP",
-    "VERSION",
-}
-_CALLED = re.compile(r"(\w+) ?\(")
-# Characters of the longest text whose answer is kept: jobs send the same ones again and again.
-_SHORT = 4096
+# A connection unused for so many seconds is closed, or, if there is a job or CONN_MAX_AGE keeps it,
+# tested before its next use: servers and firewalls drop idle ones, and neither the first job after
+# a quiet night nor one that needs its connection late must fail for that.
+IDLE = 1.0
+# Seconds after which a busy thread opens a new connection where CONN_MAX_AGE is 0. It costs next
+# to nothing, and the server gets back what memory a session has gathered.
+_MAX_AGE = 60.0
+# When distrust_idle() was called: connections idle since before are not used again.
+_distrusted_until = -1.0
 
 
-class SessionWatch:
-    """Sees the statements of one connection, as its first execute wrapper.
+def of(connection: Any) -> "Sessions":
+    """Return the sessions of one of Django's connections."""
+    found = getattr(connection, "leasequeue_sessions", None)
+    if found is None:
+        found = connection.leasequeue_sessions = Sessions(connection)
+    return found
 
-    `changed`: whether they may have changed the present session. `idle_since`: when it was
-    opened or its last job ended, by `clock.now()`.
+
+def driver_of(connection: Any) -> Any:
+    """Return the driver's connection, whether in use or kept for the next job, or None."""
+    driver = connection.connection
+    return of(connection).kept if driver is None else driver
+
+
+def distrust_idle() -> None:
+    """Have all connections that are now kept closed instead of reused."""
+    global _distrusted_until
+    _distrusted_until = clock.now()
+
+
+def is_doubtful(since: float) -> bool:
+    """Whether a connection that has been idle `since` then must be tested before it is used."""
+    return clock.now() - since > IDLE or since <= _distrusted_until
+
+
+class Sessions:
+    """The successive sessions of one of Django's connections, one for each job.
+
+    It replaces the wrapper's get_new_connection() and close().
     """
 
-    __slots__ = ("changed", "idle_since")
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+        self._open, self._close = connection.get_new_connection, connection.close
+        connection.get_new_connection, connection.close = self._get_driver, self.close
+        #: The driver's connection, from its reset until the next connect().
+        self.kept: Any = None
+        self._keep = False
+        # The wrapper's attributes before the job; None between jobs.
+        self._attributes: _Attributes | None = None
+        # Of the driver's connection: how to reset it (None if it can't be reused), the parameters
+        # that it was opened with, when it becomes too old, and when it was last reset.
+        self._reset: SessionReset | None = None
+        self._params: dict[str, Any] = {}
+        self._expires_at = self._idle_since = 0.0
 
-    def __init__(self) -> None:
-        self.changed = False
-        self.idle_since = 0.0
+    def begin_job(self, *, keep: bool) -> None:
+        """Save the wrapper's attributes. `keep`: reuse connections even if CONN_MAX_AGE is 0."""
+        self._keep = keep
+        if self._attributes is None:
+            self._attributes = _Attributes(self._connection)
 
-    def __call__(
-        self,
-        execute: Callable[..., Any],
-        sql: Any,
-        params: Any,
-        many: bool,
-        context: dict[str, Any],
-    ) -> Any:
-        if not self.changed:
-            connection, text = context["connection"], str(sql)
-            self.changed = may_change_session(text, connection.vendor) and not (
-                # On MySQL it is for the next transaction, unless it is sent in one.
-                connection.in_atomic_block
-                and text.startswith("SET TRANSACTION ")
-                and ";" not in text
-            )
-        return execute(sql, params, many, context)
+    def end_job(self) -> None:
+        """Restore the wrapper's attributes."""
+        attributes, self._attributes = self._attributes, None
+        if attributes is not None:
+            attributes.restore(self._connection)
+
+    def connected(self) -> None:
+        """Note that Django and the receivers of connection_created have set the session up."""
+        if self._reset is None:
+            return
+        self._reset.mark_set_up()
+        connection = self._connection
+        is_pooled = pools.is_pooled(connection.connection)
+        if connection.settings_dict["CONN_MAX_AGE"] == 0 and not is_pooled:
+            # Otherwise a task that calls close_old_connections() would close it.
+            connection.close_at += _MAX_AGE
+
+    def release(self) -> None:
+        """End the session: reset the connection and keep it, or close it.
+
+        Raises the error of a reset that fails; the caller must then drop the connection.
+        """
+        connection = self._connection
+        driver = connection.connection
+        if pools.is_pooled(driver):
+            self._reset_for_pool(driver)
+            self._close()
+        elif clock.now() < self._expires_at and self._try_reset(driver):
+            self.kept, connection.connection = driver, None
+            self._idle_since = clock.now()
+            # For the backend to forget what it has cached about the session.
+            self._close()
+        else:
+            self.close()
+
+    def close(self) -> None:
+        """Close the connection, whether in use or kept."""
+        self._close_kept()
+        driver = self._connection.connection
+        if self._attributes is not None and pools.is_pooled(driver):
+            # A task closes it, and the pool could hand it to another job at once.
+            self._reset_for_pool(driver)
+        self._close()
+
+    def forget(self) -> None:
+        """Give up the driver's connection without closing it."""
+        self.kept = self._reset = None
+
+    def _try_reset(self, driver: Any) -> bool:
+        """Reset the session if that is possible; return whether it was done."""
+        connection, reset = self._connection, self._reset
+        return (
+            reset is not None
+            and reset.driver is driver
+            and connection.autocommit
+            and not connection.in_atomic_block
+            and reset.reset()
+        )
+
+    def _reset_for_pool(self, driver: Any) -> None:
+        is_reset = False
+        with contextlib.suppress(Exception):
+            is_reset = self._try_reset(driver)
+        self._reset = None
+        if not is_reset:
+            pools.disconnect(driver)
+
+    def _get_driver(self, params: dict[str, Any]) -> Any:
+        """Return the kept connection, or else open one. Django's connect() calls this."""
+        if self.kept is not None:
+            with contextlib.suppress(Exception):
+                if self._resume(params):
+                    driver, self.kept = self.kept, None
+                    return driver
+            self._close_kept()
+        connection = self._connection
+        self._reset = None
+        driver = self._open(params)
+        max_age = connection.settings_dict["CONN_MAX_AGE"]
+        if self._keep or max_age != 0 or pools.is_pooled(driver):
+            self._reset = session_reset(connection, driver, params)
+            self._params = params
+            lifetime = math.inf if max_age is None else max_age or _MAX_AGE
+            self._expires_at = clock.now() + lifetime
+        return driver
+
+    def _resume(self, params: dict[str, Any]) -> bool:
+        """Prepare the kept connection for a new session; return whether it can be used."""
+        connection = self._connection
+        if (
+            self._reset is None
+            or params != self._params
+            or clock.now() >= self._expires_at
+            or self._idle_since <= _distrusted_until
+            or _was_cut(self.kept)
+        ):
+            return False
+        connection.connection = self.kept
+        try:
+            must_test = connection.health_check_enabled or is_doubtful(self._idle_since)
+            if must_test and not connection.is_usable():
+                return False
+            self._reset.resume()
+            return True
+        finally:
+            connection.connection, connection.errors_occurred = None, False
+
+    def _close_kept(self) -> None:
+        driver, self.kept = self.kept, None
+        if driver is not None:
+            self._reset = None
+            with contextlib.suppress(Exception):
+                driver.close()
 
 
-def may_change_session(sql: str, vendor: str) -> bool:
-    """Whether a statement may leave something behind in its session, or a transaction open.
+def _was_cut(driver: Any) -> bool:
+    """Whether the server has ended the session since its last answer, as far as it said so.
 
-    In doubt True. An open transaction counts only where the driver does not know of it.
+    An idle connection has nothing to read before that. The check takes some microseconds.
     """
-    look = _may_change if len(sql) <= _SHORT else _may_change.__wrapped__
-    return look(sql, vendor)
+    if not hasattr(driver, "fileno") or not hasattr(select, "poll"):
+        return False  # SQLite has no server, and Windows has no poll()
+    poll = select.poll()
+    poll.register(driver.fileno(), select.POLLIN)
+    return bool(poll.poll(0))
 
 
-@lru_cache(maxsize=512)
-def _may_change(sql: str, vendor: str) -> bool:
-    text = sql.upper()
-    if "\n" in text or "\t" in text or "  " in text:
-        text = " ".join(text.split())
-    text = text.lstrip("( ").rstrip("; ")
-    if ";" in text:
-        return True  # there may be several
-    if not text.startswith(_PLAIN):
-        return not text.startswith(_PLAIN_THERE.get(vendor, ()))
-    if "SET_CONFIG(" in text:
-        text = _SET_LOCALLY.sub("NULL", text)
-    unspaced = text.replace(" (", "(")
-    if any(change in unspaced for change in _CHANGES):
-        return True
-    return text.startswith("SELECT ") and _only_calls(text)
+class _Attributes:
+    """A shallow copy of the attributes and execute wrappers of one of Django's connections."""
 
+    __slots__ = ("_values", "_wrappers")
 
-def _only_calls(text: str) -> bool:
-    """Whether a SELECT reads no table, but calls a function that may change something."""
-    columns, _, source = text.partition(" FROM ")
-    has_table = source not in ("", "DUAL")
-    # Of `FROM (SELECT …` the first word is a parenthesis.
-    called = source.split(" ", 1)[0][1:] if has_table else columns
-    return "(" in called and not _HARMLESS.issuperset(_CALLED.findall(text))
+    def __init__(self, connection: Any) -> None:
+        if connection.queries_log and not connection.force_debug_cursor:
+            # With DEBUG on, Django keeps every statement, and forgets them at each request.
+            connection.queries_log.clear()
+        self._values = vars(connection).copy()
+        self._wrappers = connection.execute_wrappers.copy()
 
-
-# --- Pools
-
-# By the driver's connection, when a pool last handed it out.
-_handed_out_at: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
-
-
-def check_pools(is_doubtful: Callable[[float], bool]) -> None:
-    """From now on, have pools test a connection that is doubtful before a task gets it.
-
-    `is_doubtful(since)`: of one that was last handed out then. By an empty statement,
-    as CONN_HEALTH_CHECKS does for each. Covers pools that are opened after this call.
-    """
-    for alias, entry in connections.settings.items():
-        pool = entry["OPTIONS"].get("pool")
-        is_postgres = pool and connections[alias].vendor == "postgresql"
-        if not is_postgres or entry["CONN_HEALTH_CHECKS"]:
-            continue
-        if django.VERSION < (6, 1):
-            # Which refuses a check in the pool's options: there each connection is tested.
-            entry["CONN_HEALTH_CHECKS"] = True
-            continue
-        options = pool if isinstance(pool, dict) else {}
-        check = partial(_check, is_doubtful)
-        entry["OPTIONS"]["pool"] = {"check": check, **options}
-
-
-def _check(is_doubtful: Callable[[float], bool], driver: Any) -> None:
-    if is_doubtful(_handed_out_at.get(driver, 0)):
-        # Here, since it comes with a pool alone.
-        from psycopg_pool import ConnectionPool
-
-        ConnectionPool.check_connection(driver)
-    _handed_out_at[driver] = clock.now()
-
-
-def is_pooled(driver: Any) -> bool:
-    """Whether a driver's connection belongs to a pool."""
-    return getattr(driver, "_pool", None) is not None
-
-
-def discard_pooled(driver: Any) -> None:
-    """Close a pool's connection, and have the pool open another one in its place."""
-    # The driver's own close() may only give it back, if the pool's options say so.
-    driver.pgconn.finish()
-    driver._pool.putconn(driver)
-
-
-def pools_by_alias() -> dict[str, Any]:
-    """Return Django's own dictionary of the pools by alias."""
-    module = sys.modules.get("django.db.backends.postgresql.base")
-    return getattr(getattr(module, "DatabaseWrapper", None), "_connection_pools", {})
+    def restore(self, connection: Any) -> None:
+        """Undo all changes since the copy was made."""
+        values, saved = vars(connection), self._values
+        if values["connection"] is not saved["connection"]:
+            return  # SQLite in memory, whose connection Django never closes
+        saved["execute_wrappers"][:] = self._wrappers
+        values.update(saved)
+        if len(values) == len(saved):
+            return
+        for name in values.keys() - saved.keys():
+            # These cache facts about the server, some of which cost a statement.
+            if not isinstance(getattr(type(connection), name, None), cached_property):
+                del values[name]

@@ -1,11 +1,11 @@
-"""worker.run.sessions: what it asks of a pool is what this Django can pass on."""
+"""worker.run.pools: this version of Django accepts the options that it gives to a pool."""
 
 from unittest import mock
 
 import pytest
 from django.db import connections
 
-from django_leasequeue.worker.run import sessions
+from django_leasequeue.worker.run import pools
 
 
 @pytest.mark.parametrize("pool", [True, {"max_size": 8}])
@@ -20,7 +20,7 @@ def test_a_pool_is_made_that_tests_its_connections(pool):
         "OPTIONS": {"pool": pool},
     }
     with mock.patch.dict(connections.settings, {"pooled": given}):
-        sessions.check_pools(lambda since: True)
+        pools.check_pools(lambda since: True)
         pooled = connections["pooled"]
         try:
             assert pooled.pool._check is not None

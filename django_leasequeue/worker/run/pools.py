@@ -1,0 +1,71 @@
+"""Helpers for Django's PostgreSQL connection pool, which `"pool"` in OPTIONS turns on.
+
+The pool is shared by all threads. It does not test or reset its connections unless asked to,
+counts those that are checked out, and knows nothing of forks.
+"""
+
+import sys
+import weakref
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import django
+from django.db import connections
+
+from django_leasequeue import clock
+
+# By the driver's connection, when a pool last handed it out.
+_handed_out_at: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
+
+
+def check_pools(is_doubtful: Callable[[float], bool]) -> None:
+    """From now on, have pools test a connection that is doubtful before a task gets it.
+
+    `is_doubtful(since)`: of one that was last handed out then. By an empty statement,
+    as CONN_HEALTH_CHECKS does for each. Covers pools that are opened after this call.
+    """
+    for alias, entry in connections.settings.items():
+        pool = entry["OPTIONS"].get("pool")
+        is_postgres = pool and connections[alias].vendor == "postgresql"
+        if not is_postgres or entry["CONN_HEALTH_CHECKS"]:
+            continue
+        if django.VERSION < (6, 1):
+            # Which refuses a check in the pool's options: there each connection is tested.
+            entry["CONN_HEALTH_CHECKS"] = True
+            continue
+        options = pool if isinstance(pool, dict) else {}
+        check = partial(_check, is_doubtful)
+        entry["OPTIONS"]["pool"] = {"check": check, **options}
+
+
+def _check(is_doubtful: Callable[[float], bool], driver: Any) -> None:
+    if is_doubtful(_handed_out_at.get(driver, 0)):
+        # Here, since it comes with a pool alone.
+        from psycopg_pool import ConnectionPool
+
+        ConnectionPool.check_connection(driver)
+    _handed_out_at[driver] = clock.now()
+
+
+def is_pooled(driver: Any) -> bool:
+    """Whether a driver's connection belongs to a pool."""
+    return getattr(driver, "_pool", None) is not None
+
+
+def disconnect(driver: Any) -> None:
+    """Close a pool's connection, so that the pool replaces it once it is returned."""
+    # The driver's own close() may only return it, if the pool's options say so.
+    driver.pgconn.finish()
+
+
+def discard_pooled(driver: Any) -> None:
+    """Close a pool's connection, and have the pool open another one in its place."""
+    disconnect(driver)
+    driver._pool.putconn(driver)
+
+
+def pools_by_alias() -> dict[str, Any]:
+    """Return Django's own dictionary of the pools by alias."""
+    module = sys.modules.get("django.db.backends.postgresql.base")
+    return getattr(getattr(module, "DatabaseWrapper", None), "_connection_pools", {})

@@ -1,0 +1,526 @@
+"""db.session_reset: no job sees the session state of the job before it, however it was set."""
+
+import asyncio
+import contextlib
+import json
+import os
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.db import (
+    DatabaseError,
+    OperationalError,
+    connection,
+    connections,
+    transaction,
+)
+from django.db.backends.signals import connection_created
+from django.db.models.expressions import RawSQL
+
+from django_leasequeue.db import session_reset
+from django_leasequeue.outcomes import Succeeded
+from django_leasequeue.worker.run import runner
+from django_leasequeue.worker.run.connection_threads import ConnectionThreads
+from tests.database.test_atomic import run as run_atomic
+from tests.database.test_sessions import (
+    drivers_of,
+    execute,
+    in_worker,
+    new_process,  # noqa: F401
+    write,
+)
+from tests.models import Effect
+from tests.task_runs import claimed, context_of, registered, run
+
+pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+
+VENDOR = connection.vendor
+postgresql = pytest.mark.skipif(VENDOR != "postgresql", reason="PostgreSQL only")
+mysql = pytest.mark.skipif(VENDOR != "mysql", reason="MySQL and MariaDB only")
+sqlite = pytest.mark.skipif(VENDOR != "sqlite", reason="SQLite only")
+# On SQLite, a connection whose state has changed is closed instead of reset.
+IS_RESET = VENDOR != "sqlite"
+
+# Pairs of a statement that changes the session, and a query that shows the change.
+TEMPORARY_TABLE = "CREATE TEMPORARY TABLE leftover (id int)", "SELECT 1 FROM leftover"
+CHANGES = {
+    "postgresql": [
+        (
+            "SELECT set_config('app.tenant', (SELECT '7'), FALSE)",
+            "SELECT NULLIF(current_setting('app.tenant', TRUE), '')",
+        ),
+        ("SET TIME ZONE 'Asia/Tokyo'", "SHOW TimeZone"),
+        ("SET search_path = pg_catalog", "SHOW search_path"),
+        ("SET default_transaction_read_only = on", "SHOW transaction_read_only"),
+        ("SET ROLE pg_monitor", "SELECT CURRENT_USER"),
+        ("SET SESSION AUTHORIZATION pg_monitor", "SELECT SESSION_USER"),
+        (
+            "SELECT pg_advisory_lock(7)",
+            "SELECT count(*) FROM pg_locks "
+            "WHERE locktype = 'advisory' AND pid = pg_backend_pid()",
+        ),
+        ("LISTEN anything", "SELECT pg_listening_channels()"),
+        ("SELECT nextval('tests_effect_id_seq')", "SELECT lastval() > 0"),
+        TEMPORARY_TABLE,
+    ],
+    "mysql": [
+        ("SELECT @tenant := 7", "SELECT @tenant"),
+        ("SET time_zone = '+09:00'", "SELECT @@time_zone"),
+        ("SET sql_mode = ''", "SELECT @@sql_mode"),
+        ("SET NAMES latin1", "SELECT @@collation_connection"),
+        ("USE information_schema", "SELECT DATABASE()"),
+        (
+            "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE",
+            "SHOW VARIABLES LIKE 't%_isolation'",
+        ),
+        (
+            "SELECT GET_LOCK(DATABASE(), 0)",
+            "SELECT IS_USED_LOCK(DATABASE()) = CONNECTION_ID()",
+        ),
+        ("PREPARE leftover FROM 'SELECT 1'", "EXECUTE leftover"),
+        ("LOCK TABLES tests_effect READ", "SELECT 1 FROM leasequeue_job"),
+        TEMPORARY_TABLE,
+    ],
+    "sqlite": [
+        ("PRAGMA foreign_keys = OFF", "PRAGMA foreign_keys"),
+        ("/* */ pragma main.cache_size(7)", "PRAGMA cache_size"),
+        ("ATTACH ':memory:' AS leftover", "SELECT 1 FROM leftover.sqlite_master"),
+        ("CREATE VIEW temp.leftover AS SELECT 1", "SELECT * FROM leftover"),
+        TEMPORARY_TABLE,
+    ],
+}[VENDOR]
+SET_TENANT, GET_TENANT = CHANGES[0]
+
+
+def fetch(sql=GET_TENANT, using="default"):
+    """Return the rows of a query, or "error"."""
+    try:
+        with connections[using].cursor() as cursor:
+            cursor.execute(sql)
+            return [list(row) for row in cursor.fetchall()]
+    except DatabaseError:
+        return "error"
+
+
+def assert_does_not_leak(change, query=GET_TENANT, *, using="default", reused=IS_RESET):
+    """Run `change()` as a job, twice; the jobs before and after must see a new session."""
+    seen = []
+
+    def read():
+        seen.append(fetch(query, using))
+
+    def change_and_read():
+        change()
+        read()
+
+    jobs = read, change_and_read, read, change_and_read, read
+    drivers = drivers_of(*jobs, using=using)
+    new, changed = seen[:2]
+    assert new != changed
+    assert seen == [new, changed, new, changed, new]
+    assert (drivers[1] is drivers[2]) is reused
+
+
+@pytest.fixture
+def options(monkeypatch):
+    """The OPTIONS of the connections that other threads open."""
+    changed = {**connection.settings_dict["OPTIONS"]}
+    entry = {**connection.settings_dict, "OPTIONS": changed}
+    monkeypatch.setitem(connections.settings, "default", entry)
+    return changed
+
+
+@pytest.mark.parametrize(("change", "query"), CHANGES)
+def test_state_does_not_reach_the_next_job(change, query):
+    assert_does_not_leak(lambda: execute(change), query)
+
+
+def test_each_alias_is_reset():
+    assert_does_not_leak(lambda: execute(SET_TENANT, using="other"), using="other")
+
+
+def test_state_set_through_the_driver():
+    def change():
+        connection.ensure_connection()
+        with contextlib.closing(connection.connection.cursor()) as cursor:
+            cursor.execute(SET_TENANT)
+
+    assert_does_not_leak(change)
+
+
+def test_a_transaction_begun_through_the_driver_fails_the_job():
+    def task():
+        connection.ensure_connection()
+        with contextlib.closing(connection.connection.cursor()) as cursor:
+            cursor.execute("BEGIN")
+        Effect.objects.create(name="lost")
+
+    outcome = in_worker(lambda: run(task))
+    assert outcome.error["exception_class"].endswith("TransactionLeftOpen")
+    assert not Effect.objects.exists()
+
+
+@pytest.mark.skipif(VENDOR == "sqlite", reason="its functions set no state")
+def test_state_set_by_a_trigger_or_in_an_expression():
+    if VENDOR == "postgresql":
+        expression = "set_config('app.tenant', '7', FALSE)"
+        execute(
+            "CREATE FUNCTION leak() RETURNS trigger LANGUAGE plpgsql "
+            f"AS $$ BEGIN PERFORM {expression}; RETURN NEW; END $$"
+        )
+        action, drop = "EXECUTE FUNCTION leak()", "DROP FUNCTION leak CASCADE"
+    else:
+        expression = "@tenant := 7"
+        action, drop = "SET @tenant = 7", "DROP TRIGGER leak"
+    execute(f"CREATE TRIGGER leak BEFORE INSERT ON tests_effect FOR EACH ROW {action}")
+    try:
+        assert_does_not_leak(lambda: Effect.objects.create(name="a"))
+    finally:
+        execute(drop)
+    assert_does_not_leak(
+        lambda: list(Effect.objects.annotate(a=RawSQL(expression, ())))
+    )
+
+
+def test_state_of_a_job_that_failed():
+    def task():
+        execute(SET_TENANT)
+        raise ValueError("as asked")
+
+    before, _, after = in_worker(lambda: [run(fetch), run(task), run(fetch)])
+    assert before == after
+
+
+def test_state_of_an_atomic_task():
+    change, query = TEMPORARY_TABLE
+
+    def work():
+        assert run_atomic(lambda: execute(change)).outcome == Succeeded("null")
+        return run(fetch, query)
+
+    assert in_worker(work) == Succeeded('"error"')
+
+
+def test_state_set_between_two_jobs():
+    """A log handler may use the connection of a job's thread."""
+
+    def work():
+        before = run(fetch)
+        execute(SET_TENANT)
+        return before, run(fetch)
+
+    before, after = in_worker(work)
+    assert before == after
+
+
+def test_state_of_an_async_task():
+    seen = []
+
+    def read_and_change():
+        seen.append((fetch(), connections["default"]))
+        execute(SET_TENANT)
+
+    async def task():
+        await sync_to_async(read_and_change)()
+
+    async def run_two():
+        threads = ConnectionThreads()
+        for job in (claimed(), claimed()):
+            assert await runner.arun(job, context_of(job), threads) == Succeeded("null")
+        threads.close()
+
+    with registered(task):
+        asyncio.run(run_two())
+    assert seen[0] == seen[1]
+
+
+seen_by_middleware = []
+
+
+@contextlib.contextmanager
+def tenant_middleware(context):
+    seen_by_middleware.append(fetch())
+    execute(SET_TENANT)
+    yield
+    seen_by_middleware.append(fetch())
+
+
+@pytest.mark.parametrize("keeps", [True, False])
+def test_middleware_shares_its_session_with_its_task_only(keeps, settings):
+    settings.LEASEQUEUE = {
+        "MIDDLEWARE": [f"{__name__}.tenant_middleware"],
+        "KEEP_CONNECTIONS": keeps,
+    }
+    seen_by_middleware.clear()
+    new = fetch()
+    first, second = in_worker(lambda: [run(fetch), run(fetch)])
+    changed = json.loads(first.result)
+    assert first == second
+    assert new != changed
+    assert seen_by_middleware == [new, changed, new, changed]
+
+
+@pytest.mark.usefixtures("new_process")
+def test_connection_created_receivers_set_up_each_session():
+    calls, seen = [], []
+
+    def set_up(connection, **_):
+        calls.append(connection.alias)
+        execute(SET_TENANT, using=connection.alias)
+
+    new = fetch()
+    connection_created.connect(set_up)
+    try:
+        first, second = drivers_of(*[lambda: seen.append(fetch())] * 2)
+    finally:
+        connection_created.disconnect(set_up)
+    assert first is second
+    assert calls == ["default"] * 2
+    assert seen[0] == seen[1] != new
+
+
+def test_options_of_the_driver_are_restored():
+    name = {"postgresql": "cursor_factory", "mysql": "cursorclass"}.get(VENDOR)
+    name, seen = name or "text_factory", []
+
+    def task():
+        write()
+        seen.append(getattr(connection.connection, name))
+        setattr(connection.connection, name, type("Other", (seen[-1],), {}))
+
+    first, second = drivers_of(task, task)
+    assert first is second
+    assert seen[0] is seen[1]
+
+
+def test_a_backend_that_opens_connections_its_own_way_gets_new_ones(monkeypatch):
+    backend = type(connections["default"])
+    django_s = backend.get_new_connection
+    monkeypatch.setattr(
+        backend, "get_new_connection", lambda self, params: django_s(self, params)
+    )
+    first, second = drivers_of(write, write)
+    assert first is not second
+
+
+@pytest.mark.skipif(not IS_RESET, reason="no statement is sent")
+def test_a_connection_whose_reset_fails_is_closed():
+    def change():
+        execute(SET_TENANT)
+        connection.execute_wrappers.append(refuse_reset)
+
+    def refuse_reset(execute, sql, *args):
+        if sql != GET_TENANT:
+            raise OperationalError("as asked")
+        return execute(sql, *args)
+
+    assert_does_not_leak(change, reused=False)
+
+
+# --- PostgreSQL
+
+
+@postgresql
+@pytest.mark.parametrize(
+    ("change", "query"),
+    [
+        ("DECLARE leftover CURSOR WITH HOLD FOR SELECT 1", "FETCH leftover"),
+        ("PREPARE leftover AS SELECT 1", "EXECUTE leftover"),
+    ],
+)
+def test_a_connection_with_cursors_or_prepared_statements_is_closed(change, query):
+    assert_does_not_leak(lambda: execute(change), query, reused=False)
+
+
+@postgresql
+def test_an_unfinished_iterator_does_not_break_the_next_job():
+    """Its cursor is closed when it is garbage-collected, which may be during any later job."""
+    Effect.objects.create(name="a")
+    iterators = []
+
+    def start():
+        iterators.append(Effect.objects.iterator())
+        next(iterators[0])
+
+    def collect():
+        write()
+        iterators.pop().close()
+
+    drivers_of(start, collect)
+
+
+@postgresql
+def test_postgresql_options_hold_for_each_job(options):
+    options |= {
+        "assume_role": "pg_monitor",
+        "isolation_level": 4,
+        "options": "-c app.tenant=shared",
+    }
+    connections.settings["default"]["TIME_ZONE"] = "Asia/Tokyo"
+    seen = []
+
+    def task():
+        with transaction.atomic():
+            [row] = fetch(
+                "SELECT CURRENT_USER, current_setting('transaction_isolation'), "
+                "current_setting('app.tenant'), current_setting('TimeZone')"
+            )
+        seen.append([*row, connection.isolation_level])
+        execute(SET_TENANT, "SET ROLE NONE", "SET TIME ZONE 'UTC'")
+        connection.connection.isolation_level = 2
+
+    first, second = drivers_of(task, task)
+    assert first is second
+    assert seen == [["pg_monitor", "serializable", "shared", "Asia/Tokyo", 4]] * 2
+
+
+@postgresql
+@pytest.mark.parametrize("threshold", [0, 1])
+def test_psycopg_s_prepared_statements_are_kept(options, threshold):
+    if connection.Database.__name__ == "psycopg2":
+        pytest.skip("psycopg2 prepares nothing")
+    options |= {"server_side_binding": True, "prepare_threshold": threshold}
+    assert_does_not_leak(lambda: execute(SET_TENANT))
+    seen = []
+    uses = (
+        "SELECT generic_plans + custom_plans FROM pg_prepared_statements "
+        "WHERE statement LIKE 'SELECT COUNT%tests_effect%'"
+    )
+    drivers_of(*[Effect.objects.count] * 4, lambda: seen.append(fetch(uses)))
+    assert seen == [[[4 - threshold]]]
+
+
+@postgresql
+def test_the_reset_is_one_round_trip_through_django_s_cursor():
+    sent = []
+
+    def trace(execute, sql, *args):
+        sent.append(sql)
+        return execute(sql, *args)
+
+    def work():
+        connection.execute_wrappers.append(trace)
+        run(fetch)
+        sent.clear()
+        run(fetch)
+
+    in_worker(work)
+    query, reset = sent
+    assert query == GET_TENANT
+    assert "RESET ALL" in reset
+
+
+@postgresql
+@pytest.mark.parametrize(
+    ("max_age", "is_declared", "reused"),
+    [(0, True, False), (None, False, False), (None, True, True)],
+)
+def test_a_pooler_s_sessions_are_never_reset(
+    options, monkeypatch, max_age, is_declared, reused
+):
+    """The session that gets the reset may be another client's."""
+    monkeypatch.setattr(session_reset, "is_own_session", lambda *_: False)
+    connections.settings["default"] |= {
+        "CONN_MAX_AGE": max_age,
+        "DISABLE_SERVER_SIDE_CURSORS": is_declared,
+    }
+    seen = []
+    first, second = drivers_of(
+        lambda: execute(SET_TENANT), lambda: seen.append(fetch())
+    )
+    assert (first is second) is reused
+    assert seen == [[["7" if reused else None]]]
+
+
+# --- MySQL and MariaDB
+
+
+@mysql
+def test_mysql_options_hold_for_each_job(options):
+    options |= {
+        "init_command": "SET @tenant = 'shared'; SET time_zone = '+09:00'",
+        "collation": "utf8mb4_bin",
+        "sql_mode": "STRICT_ALL_TABLES",
+        "isolation_level": "serializable",
+    }
+    seen = []
+
+    def task():
+        [row] = fetch("SELECT @tenant, @@time_zone, @@collation_connection, @@sql_mode")
+        level = fetch("SHOW VARIABLES LIKE 't%_isolation'")[0][1]
+        seen.append([*row, level, connection.isolation_level])
+        execute(SET_TENANT, "SET NAMES latin1, sql_mode = '', time_zone = '+01:00'")
+
+    first, second = drivers_of(task, task)
+    assert first is second
+    expected = ["shared", "+09:00", "utf8mb4_bin", "STRICT_ALL_TABLES"]
+    assert seen == [[*expected, "SERIALIZABLE", "serializable"]] * 2
+
+
+@mysql
+def test_a_connection_with_an_option_file_is_closed(options):
+    """The file may hold a password or an init-command."""
+    options["read_default_file"] = os.devnull
+    assert_does_not_leak(lambda: execute(SET_TENANT), reused=False)
+
+
+@mysql
+def test_a_connection_to_a_server_with_init_connect_is_closed():
+    def answer(execute, sql, *args):
+        # Setting the variable would affect the other tests that use this server.
+        return execute(sql.replace("@@GLOBAL.init_connect", "'SET @a = 1'"), *args)
+
+    def change():
+        execute(SET_TENANT)
+
+    def install(connection, **_):
+        connection.execute_wrappers.append(answer)
+
+    connection_created.connect(install)
+    try:
+        assert_does_not_leak(change, reused=False)
+    finally:
+        connection_created.disconnect(install)
+
+
+@mysql
+def test_a_server_that_refuses_change_user_is_asked_once(monkeypatch):
+    calls = []
+
+    def refuse(*_):
+        calls.append(1)
+        raise connection.Database.OperationalError(1047, "Unknown command")
+
+    monkeypatch.setattr(session_reset, "_accepts_change_user", {})
+    connection.ensure_connection()
+    monkeypatch.setattr(type(connection.connection), "change_user", refuse)
+    assert_does_not_leak(lambda: execute(SET_TENANT), reused=False)
+    assert calls == [1]
+
+
+# --- SQLite
+
+
+@sqlite
+def test_a_connection_with_another_authorizer_is_closed():
+    def change():
+        connection.ensure_connection()
+        connection.connection.set_authorizer(lambda *_: 0)
+        execute(SET_TENANT)
+
+    assert_does_not_leak(change)
+
+
+@sqlite
+@pytest.mark.usefixtures("new_process")
+def test_a_receiver_s_temporary_table_is_new_for_each_job():
+    def set_up(connection, **_):
+        execute(TEMPORARY_TABLE[0], using=connection.alias)
+
+    connection_created.connect(set_up)
+    try:
+        assert_does_not_leak(
+            lambda: execute("INSERT INTO leftover VALUES (7)"), TEMPORARY_TABLE[1]
+        )
+    finally:
+        connection_created.disconnect(set_up)
