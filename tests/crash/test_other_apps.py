@@ -81,10 +81,14 @@ def check(tmp_path, worker_process):
     return run
 
 
-def test_check_names_the_cacheops_entries_to_change(check):
+def test_w302_names_the_cacheops_entries_to_change(check):
     output = check('CACHEOPS["leasequeue.job"] = CACHEOPS["*.*"]')
     assert "leasequeue.W302" in output
     assert "in CACHEOPS: 'leasequeue.job': None." in output
+
+
+def test_w303_names_the_auditlog_setting(check):
+    assert "Add 'leasequeue' to AUDITLOG_EXCLUDE_TRACKING_MODELS." in check("")
 
 
 def test_documented_settings_pass_the_checks(check):

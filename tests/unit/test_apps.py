@@ -21,9 +21,6 @@ def test_cacheops_keeps_the_projects_profiles(settings):
     profile = {"ops": "all", "timeout": 60}
     settings.CACHEOPS = {"*.*": profile}
     load_beside("cacheops")
-    assert {
-        "*.*": profile,
-        "leasequeue.*": None,
-        "migrations.*": None,
-    } == settings.CACHEOPS
+    profiles = settings.CACHEOPS
+    assert profiles == {"*.*": profile, "leasequeue.*": None, "migrations.*": None}
     assert not hasattr(settings, "CACHALOT_UNCACHABLE_APPS")

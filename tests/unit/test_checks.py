@@ -615,6 +615,7 @@ def test_each_id_has_a_test_of_its_name():
         path.read_text()
         for path in (
             Path(__file__),
+            ROOT / "tests/crash/test_other_apps.py",
             ROOT / "tests/unit/test_backend_checks.py",
             ROOT / "tests/unit/test_conf.py",
             ROOT / "tests/database/test_checks.py",
