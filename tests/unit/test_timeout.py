@@ -22,7 +22,7 @@ from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.messages import PipeToSupervisor
-from django_leasequeue.worker.run import runner
+from django_leasequeue.worker.run import runner, timeout
 from django_leasequeue.worker.run.timeout import Deadlines, RunTimeLimit
 from django_leasequeue.worker.supervisor.child_pool import ChildPlace
 from django_leasequeue.worker.supervisor.killed_runs import GRACE, TimedRun
@@ -420,6 +420,40 @@ def test_runs_that_end_at_their_deadline_leave_the_next_one_alone(deadlines, res
     assert 0 < len(in_time) < len(outcomes)
 
 
+def test_repeated_interrupts_never_arrive_after_the_call(
+    deadlines, restless, monkeypatch
+):
+    """The task swallows them, and returns while further ones are being sent."""
+    monkeypatch.setattr(timeout, "GRACE", 0.0)
+    monkeypatch.setattr(timeout, "_POLL_INTERVAL", 0.0)
+    caught, seen = [], [0]
+
+    def swallow():
+        for _ in range(3):
+            try:
+                spin(clock.now() + 0.0002)
+            except JobTimeout:
+                caught.append(True)
+
+    def one_run():
+        caught.clear()
+        limit = RunTimeLimit(1e-6, deadlines)
+        limit.start()
+        try:
+            limit.call(swallow)
+        except JobTimeout:
+            pass
+        work(seen)
+        limit.stop()
+        limit.end()
+        return len(caught)
+
+    for _ in range(200):
+        one_run()
+    eventually(lambda: one_run() > 1, interval=0)
+    assert len(seen) == 1
+
+
 def test_several_threads_race_with_one_watcher(deadlines, restless):
     def race():
         seen = [0]
@@ -522,6 +556,7 @@ class Pipe:
         self.lines, self.timed = [], {}
         self.reports = PipeToSupervisor(self, None, drain=False)
         self.supervisor = Supervisor(worker_options(), DrainProgress())
+        self.supervisor._wakeup.close()  # it never runs
 
     def send(self, message, wait=0):
         self.lines.append(json.loads(json.dumps(message)))

@@ -25,6 +25,7 @@ from django_leasequeue import clock
 from django_leasequeue.db.statement_cancel import cancel_statement, session_id
 from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.worker.log import logger
+from django_leasequeue.worker.progress import Paused
 from django_leasequeue.worker.threads import call_untraced
 
 # Seconds before a cancel is sent. Most interrupted threads show by then that they are not in a
@@ -85,7 +86,8 @@ class StatementCanceller:
                 del self._tracked[threading.get_ident()]
             for connection in own:
                 if connection in self._guards:
-                    self._wait_for_cancel(connection)
+                    with Paused():
+                        self._wait_for_cancel(connection)
                     self._guards.pop(connection)()
 
     @property
