@@ -42,6 +42,22 @@ def run_python():
         pass
 
 
+def test_a_task_that_is_handling_another_error_gets_a_plain_jobtimeout(limit):
+    seen = []
+
+    def task():
+        try:
+            try:
+                raise OSError("handled at the deadline")
+            except OSError:
+                await_interrupt(limit)
+        except JobTimeout as error:
+            seen.append((type(error), error.timeout, type(error.__context__)))
+
+    error_of(task, limit)
+    assert seen == [(JobTimeout, None, OSError)]
+
+
 # --- Repeated interrupts
 
 

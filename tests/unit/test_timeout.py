@@ -1,6 +1,7 @@
 """Time limits: when a run has timed out, and that JobTimeout comes nowhere but in its task."""
 
 import asyncio
+import contextlib
 import json
 import sys
 import threading
@@ -439,10 +440,8 @@ def test_repeated_interrupts_never_arrive_after_the_call(
         caught.clear()
         limit = RunTimeLimit(1e-6, deadlines)
         limit.start()
-        try:
+        with contextlib.suppress(JobTimeout):
             limit.call(swallow)
-        except JobTimeout:
-            pass
         work(seen)
         limit.stop()
         limit.end()

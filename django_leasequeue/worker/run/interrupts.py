@@ -32,8 +32,9 @@ _received: dict[int, JobTimeout | None] = {}
 class _RecordedTimeout(JobTimeout):
     """Creates a plain JobTimeout and records it, since _raise_in() accepts only a class."""
 
-    def __new__(cls) -> JobTimeout:  # type: ignore[misc]
-        thread, error = threading.get_ident(), JobTimeout()
+    def __new__(cls, created: JobTimeout | None = None) -> JobTimeout:  # type: ignore[misc]
+        # While another exception is handled, Python 3.11 calls this again with the first result.
+        thread, error = threading.get_ident(), created or JobTimeout()
         _received[thread] = error
         return error
 
