@@ -80,20 +80,25 @@ _SHORT_LOOKALIKES = {
 def other_reading(text: str, *, may_be_time: bool = False) -> str | None:
     """Return what a bare number could be besides seconds, such as "a date"; otherwise None.
 
-    `may_be_time`: whether the option also accepts a time. Then "2412" and "1830" count too, but
-    not round numbers of seconds such as "1800".
+    `may_be_time`: whether the option also accepts a time. Then "2412", "1830" and "2000" count
+    too. Other round numbers, such as "1800", are always seconds.
     """
     text = text.strip()
-    tables = [_LOOKALIKES]
-    if may_be_time and re.fullmatch("[0-9]{4,6}", text):
-        is_round = int(text) % 60 == 0 or int(text) % 100 == 0
-        if text.startswith("0") or not is_round:
-            tables.append(_SHORT_LOOKALIKES)
+    if _is_round(text) and not (may_be_time and re.fullmatch(_YEAR, text)):
+        return None
+    tables = [_LOOKALIKES, _SHORT_LOOKALIKES] if may_be_time else [_LOOKALIKES]
     for table in tables:
         for reading, patterns in table.items():
             if any(re.fullmatch(pattern, text) for pattern in patterns):
                 return reading
     return None
+
+
+def _is_round(text: str) -> bool:
+    """Return whether a number is a multiple of 100 or, if shorter than a full date, of 60."""
+    if not re.fullmatch("[1-9][0-9]{0,7}", text):
+        return False
+    return int(text) % 100 == 0 or (len(text) < 8 and int(text) % 60 == 0)
 
 
 # --- Times

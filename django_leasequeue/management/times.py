@@ -4,6 +4,7 @@ The parser leaves them as text. They are resolved once, by the database's clock,
 very instant that it reports, however long the user takes to confirm.
 """
 
+import re
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import Any
@@ -75,6 +76,9 @@ def resolve_times(
 
 
 def _ambiguity(text: str, flag: str, time_flag: str) -> str | None:
+    # Tenths of a second are plausible in a short delay, though not in the age of a job.
+    if flag == "--delay" and re.fullmatch(r"[0-9]\.[0-9]", text):
+        return None
     reading = other_reading(text, may_be_time=flag == time_flag)
     if reading is None:
         return None

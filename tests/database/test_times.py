@@ -9,7 +9,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.utils import timezone
 
-from django_leasequeue.db import DatabaseNow
+from django_leasequeue.db import DatabaseNow, database_now
 from django_leasequeue.management.job_changes import CHANGES
 from django_leasequeue.models import Job
 from django_leasequeue.testing import moving_clock
@@ -56,6 +56,21 @@ def test_every_verb_that_changes_jobs_refuses_it(verb):
 def test_a_delay_that_looks_like_a_timestamp_is_refused():
     with pytest.raises(CommandError, match=r"Unix timestamp .* write --run-at"):
         call_command("jobs", "change", "1", "--delay=1798275637", "--yes")
+
+
+@pytest.mark.parametrize("text", ["1.5", "2000", str(34 * 60), str(130 * DAY)])
+def test_an_ordinary_delay_in_seconds_is_accepted(text):
+    job = JobFactory()
+    before = database_now("default")
+    call_command("jobs", "change", str(job.pk), "--delay", text, "--yes", verbosity=0)
+    start = Job.objects.get().run_at - timedelta(seconds=float(text))
+    assert before <= start <= database_now("default")
+
+
+@pytest.mark.parametrize("option", ["--delay=24.1", "--older-than=1.5"])
+def test_other_decimals_could_be_dates(option):
+    with pytest.raises(CommandError, match="could be a date"):
+        call_command("jobs", "change", "1", option, "--yes")
 
 
 @pytest.mark.parametrize("verb", ["list", "stats"])

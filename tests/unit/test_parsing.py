@@ -79,7 +79,9 @@ def test_every_date_that_is_also_a_number_is_recognised(day):
         "%d%m%Y",
         "%m%d%Y",
     ):
-        assert other_reading(day.strftime(form)), form
+        # A whole number of days can look like a date in 2000: 130 days are 11232000 seconds.
+        is_round = day.year == 2000 and form in ("%d%m%Y", "%m%d%Y")
+        assert is_round or other_reading(day.strftime(form), may_be_time=True), form
     assert other_reading(f"{day.day}.{day.month}") == "a date"
 
 
@@ -93,8 +95,14 @@ def test_every_timestamp_is_recognised(timestamp):
 def test_round_numbers_of_seconds_have_one_reading():
     usual = [*range(1000), 1200, 1500, 1800, 2400, 5000, 0.5, 0.25, 90.5]
     usual += [3600 * hours for hours in range(49)]
-    usual += [86400 * days for days in (*range(32), 60, 90, 180, 365, 730, 3650)]
+    usual += [86400 * days for days in range(3651)]
     assert [one for one in usual if other_reading(str(one), may_be_time=True)] == []
+
+
+@pytest.mark.parametrize("text", ["1980", "2000", "2040"])
+def test_a_round_number_is_a_year_only_where_a_time_is_valid(text):
+    assert other_reading(text, may_be_time=True) == "a year"
+    assert other_reading(text) is None
 
 
 @pytest.mark.parametrize("text", ["2412", "1224", "0600", "1830", "241226", "202612"])
