@@ -176,6 +176,12 @@ def _put(
     task, options = flags.pop("task"), flags.pop("options", {})
     if not isinstance(options, dict):
         raise TypeError('--options must be a JSON object, as in {"queue": "mail"}.')
+    for option in sorted(flags.keys() & options.keys()):
+        if flags[option] != options[option]:
+            raise ValueError(
+                f"--{option} is {flags[option]!r}, but --options has {options[option]!r} for "
+                "it; keep one."
+            )
     for option, kind in (("dedup", Dedup), ("concurrency", Concurrency)):
         if isinstance(options.get(option), dict):
             options[option] = kind(**options[option])

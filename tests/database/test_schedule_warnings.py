@@ -4,7 +4,7 @@ import json
 import time
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 
 from django_leasequeue import cron
 from django_leasequeue.models import Job
@@ -41,6 +41,14 @@ def test_the_command_reports_start_and_end(capsys):
     )
     out = capsys.readouterr().out
     assert "Starts: 2049-07-01 00:00:00" in out and "Ends: 2049-07-02 18:30:00" in out
+
+
+def test_the_command_refuses_arguments_that_are_given_twice():
+    with pytest.raises(CommandError, match=r"\[1, 2\], but --options has \[3, 4\]"):
+        call_command(
+            *("jobs", "schedules", "put", "s", "--task=tests.tasks.add", "--every=1h"),
+            *("--args=[1,2]", '--options={"args": [3,4]}'),
+        )
 
 
 def test_a_stored_expiry_that_looks_like_a_timestamp_still_makes_jobs():
