@@ -77,7 +77,7 @@ class Limits:
                 raise ValueError(f"{name} must be at least 0, not {value}.")
         object.__setattr__(self, "window", seconds(self.window, what="window"))
         object.__setattr__(
-            self, "queues", tuple(map(check_queue, as_names(self.queues)))
+            self, "queues", tuple(map(check_queue, as_names(self.queues or ())))
         )
         check_flag("need_workers", self.need_workers)
 

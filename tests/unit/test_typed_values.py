@@ -61,6 +61,7 @@ def test_limits_take_one_queue_and_timedeltas():
     assert Limits(queues="mail", max_age=hour, window=hour) == Limits(
         queues=("mail",), max_age=3600
     )
+    assert Limits(queues=None) == Limits()
 
 
 @pytest.mark.parametrize(
