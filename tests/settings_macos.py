@@ -7,6 +7,7 @@ count for CLOCK_MONOTONIC_RAW but not for time.monotonic().
 import os
 import select
 import selectors
+import signal
 import sys
 import time
 
@@ -27,6 +28,7 @@ def hide_proc(event, arguments):
 
 vars(os).pop("memfd_create", None)
 del os.pipe2, select.epoll, selectors.EpollSelector
+del signal.SIGRTMAX, signal.SIGRTMIN
 del time.CLOCK_BOOTTIME, time.pthread_getcpuclockid
 selectors.DefaultSelector = selectors.PollSelector
 time.clock_gettime = clock_gettime

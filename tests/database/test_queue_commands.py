@@ -1,6 +1,7 @@
 """`manage.py pausequeue` and `resumequeue`: what they do, say and exit with."""
 
 import getpass
+import io
 import re
 
 import pytest
@@ -111,3 +112,11 @@ def test_what_can_not_be_done_is_an_error(said, command):
     with lost, pytest.raises(CommandError, match="'default' refused: gone") as caught:
         said(command, "mail")
     assert caught.value.returncode == 1
+
+
+@pytest.mark.parametrize("command", ["pausequeue", "resumequeue"])
+def test_a_name_that_stdout_cannot_encode_is_escaped(command):
+    """Windows writes redirected output in a legacy code page."""
+    out = io.TextIOWrapper(io.BytesIO(), "cp1252")
+    call_command(command, "почта", stdout=out)
+    assert rb"\u043f" in out.buffer.getvalue()

@@ -1,5 +1,6 @@
 """schedules.declare: schedules of the code come into the table; old code and new side by side."""
 
+import io
 from datetime import UTC, datetime, timedelta
 from unittest import mock
 
@@ -208,6 +209,13 @@ def test_the_command(code, capsys):
     lost = failing(OperationalError("gone"), match="leasequeue_schedule", times=9)
     with lost, pytest.raises(CommandError, match="'default' refused: gone"):
         call_command("syncschedules")
+
+
+def test_the_command_escapes_a_name_that_stdout_cannot_encode(code):
+    code(почта=RULE)
+    out = io.TextIOWrapper(io.BytesIO(), "cp1252")
+    call_command("syncschedules", stdout=out)
+    assert out.buffer.getvalue().startswith(rb"Added: \u043f")
 
 
 def test_lines(code):

@@ -17,6 +17,7 @@ from django_leasequeue.management.arguments import (
 )
 from django_leasequeue.management.job_choice import misspelt_queues
 from django_leasequeue.management.terminal import (
+    Screen,
     database_errors_told,
     system_user,
 )
@@ -49,7 +50,7 @@ class QueueCommand(StrictCommand):
         except ValueError as error:
             raise CommandError(str(error)) from error
         if arguments["verbosity"] > 0:
-            self.stdout.write(said)
+            Screen(self.stdout).text(said, lines=True)
             for text in misspelt_queues([name], Job.objects.using(queues.db)):
                 self.stderr.write(self.style.WARNING(text))
 

@@ -7,7 +7,7 @@ from django_leasequeue.management.arguments import (
     add_database,
     database_of,
 )
-from django_leasequeue.management.terminal import database_errors_told
+from django_leasequeue.management.terminal import Screen, database_errors_told
 from django_leasequeue.models import Schedule
 from django_leasequeue.schedules import declare
 from django_leasequeue.tasks import registry
@@ -36,7 +36,7 @@ class Command(StrictCommand):
             for word, names in done._asdict().items()
             if names and word not in ("clashing", "busy")
         ]
-        self.stdout.write("\n".join(said) or "Nothing to change.")
+        Screen(self.stdout).text("\n".join(said) or "Nothing to change.", lines=True)
         for name in sorted(done.clashing):
             self.stderr.write(
                 f"The schedule {name} was created in the admin or by put(), so its declaration "
