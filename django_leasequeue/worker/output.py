@@ -185,9 +185,8 @@ class _Output:
         """Print the older warnings and errors that the handlers still don't have."""
         while self._warnings and self._warnings[0].queued_at <= queued_before:
             if (line := self._warnings.popleft().line) is not None:
-                with contextlib.suppress(
-                    BaseException
-                ):  # From an argument's __str__().
+                # An argument's __str__() may raise anything.
+                with contextlib.suppress(BaseException):
                     record = line.plain_record()
                     make_safe(record)
                     _print(FORMATTER.format(record))
@@ -195,7 +194,8 @@ class _Output:
 
 def _create_cache_clients() -> None:
     for alias in caches:
-        caches[alias] = SimpleLazyObject(partial(caches.create_connection, alias))
+        client: Any = SimpleLazyObject(partial(caches.create_connection, alias))
+        caches[alias] = client
 
 
 def _close_connections() -> None:

@@ -85,9 +85,10 @@ def waits(pid):
     return len(looks) == 1
 
 
-def test_a_signal_that_does_not_interrupt_the_wait_is_heard(worker):
+def test_a_signal_that_does_not_interrupt_the_wait_is_heard(worker_process):
     """As one that comes just before it: here, one that another thread is given."""
-    process = worker(PATIENT)
+    # The check for stalls would wake the supervisor every second.
+    process = worker_process(PATIENT, settings={"STALL_TIMEOUT": None})
     process.wait_for("is ready as worker")
     eventually(lambda: waits(process.pid))
     threads = {int(name) for name in os.listdir(f"/proc/{process.pid}/task")}
