@@ -1,5 +1,6 @@
 """Parse the options of all commands: their base class, argparse actions and argparse types."""
 
+import sys
 from argparse import Action, ArgumentError, ArgumentParser, ArgumentTypeError, Namespace
 from collections.abc import Callable
 from functools import wraps
@@ -79,6 +80,17 @@ class JoinWithCommas(StoreOnce):
 
     def combine(self, first: str, second: str) -> str:
         return first if first == second else f"{first},{second}"
+
+
+class LastWins(StoreOnce):
+    """Store a worker's number, which a wrapper script's caller may override by repeating it."""
+
+    def combine(self, first: Any, second: Any) -> Any:
+        if first != second:
+            sys.stderr.write(
+                f"{self.option_strings[0]} is given twice. Using {second}, not {first}.\n"
+            )
+        return second
 
 
 # --- The database

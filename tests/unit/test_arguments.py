@@ -48,7 +48,7 @@ def test_no_option_keeps_only_its_last_value(command):
         ("jobs delete --queue a --queue b", "--queue: given twice, as 'a' and 'b'"),
         ("jobs delete --older 7d --older-than 1d", "given twice, as '7d' and '1d'"),
         ("prunejobs --queue a --queue b", "--queue: given twice"),
-        ("runjobs --threads 1 --threads 2", "--threads: given twice"),
+        ("runjobs --job 1 --job 2", "--job: given twice"),
         ("jobs delete --stat failed", "could match --status, --state"),
         ("checkjobs --queue a,b", "one queue, not 'a,b'"),
         ("jobs list --queue *", r"one queue, not '\*'"),
@@ -68,7 +68,13 @@ def test_usage_errors(command, message):
 
 
 def test_an_option_may_be_repeated_with_the_same_value():
-    assert parser_of("runjobs").parse_args(["--threads=2"] * 2).threads == 2
+    assert parser_of("runjobs").parse_args(["--job=2"] * 2).job == 2
+
+
+def test_the_last_number_of_a_worker_wins_with_a_warning(capsys):
+    """A script with `runjobs --threads=4 "$@"` must still start its worker."""
+    assert parser_of("runjobs").parse_args(["--threads=4", "--threads=8"]).threads == 8
+    assert capsys.readouterr().err == "--threads is given twice. Using 8, not 4.\n"
 
 
 @settings(derandomize=True, database=None, max_examples=40)

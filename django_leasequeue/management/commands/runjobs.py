@@ -29,6 +29,7 @@ from django_leasequeue.jobs.queues import (
 )
 from django_leasequeue.management.arguments import (
     JoinWithCommas,
+    LastWins,
     StrictCommand,
     add_database,
 )
@@ -85,14 +86,18 @@ class Command(StrictCommand):
             help="Queues never to take jobs from, separated by commas. May be given several "
             "times.",
         )
-        parser.add_argument("--processes", type=int, help="Number of child processes.")
+        parser.add_argument(
+            "--processes", action=LastWins, type=int, help="Number of child processes."
+        )
         parser.add_argument(
             "--threads",
+            action=LastWins,
             type=int,
             help="How many synchronous jobs each process runs at once.",
         )
         parser.add_argument(
             "--async-tasks",
+            action=LastWins,
             type=int,
             help="How many async jobs each process runs at once, in addition to --threads. A "
             "process stops claiming jobs of both kinds while either limit is reached.",
@@ -113,12 +118,14 @@ class Command(StrictCommand):
         )
         parser.add_argument(
             "--stop-after",
+            action=LastWins,
             type=int,
             metavar="N",
             help="Exit with 0 after N jobs in total; the child processes share them evenly.",
         )
         parser.add_argument(
             "--max-jobs",
+            action=LastWins,
             type=int,
             metavar="N",
             help="Replace a child process after N jobs, or slightly earlier to stagger the "
@@ -126,6 +133,7 @@ class Command(StrictCommand):
         )
         parser.add_argument(
             "--max-memory",
+            action=LastWins,
             type=int,
             metavar="MIB",
             help="Replace a child process that uses more than this many MiB, once it has run at "
@@ -133,6 +141,7 @@ class Command(StrictCommand):
         )
         parser.add_argument(
             "--shutdown-timeout",
+            action=LastWins,
             type=float,
             metavar="SECONDS",
             help="How long running jobs get to finish when the worker shuts down.",
