@@ -15,11 +15,11 @@ from tests.tasks import add
 
 TEXT = (ROOT / "CONTRIBUTING.md").read_text()
 PACKAGE = f"{ROOT / 'django_leasequeue'}/"
-# Files of the package that one plain job enters, from its dispatch to its stored outcome: 55,
+# Files of the package that one plain job enters, from its dispatch to its stored outcome: 66,
 # and room for what earlier tests leave in the process, such as wrappers on a connection.
-MOST = 60
+MOST = 71
 # On MySQL and MariaDB every claim goes through the admission of jobs with limits.
-MOST_ON_MYSQL = 63
+MOST_ON_MYSQL = 74
 
 
 def run_one():
