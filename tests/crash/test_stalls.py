@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from django_leasequeue.models import Worker
+from django_leasequeue.models import Queue, Worker
 from django_leasequeue.monitoring import Limits, health
 from django_leasequeue.states import Status
 from tests import stall_tasks, tasks
@@ -86,6 +86,23 @@ def test_stalled_settler_loses_only_the_outcome_it_was_writing(
     assert process.output.count("has stalled:") == 1
     assert [one.pid for one in Worker.objects.all()] == [child]
     assert problems() == ["stalled"]
+
+
+@pytest.mark.slow
+def test_lost_outcome_counts_as_a_crash_if_the_new_settler_hangs_too(
+    worker, stall, announcement
+):
+    queued = tasks.announce_then_wait.dispatch(announcement.path).job
+    worker("--shutdown-timeout=5")
+    announcement.wait()
+    request = stall(SETTLER)
+    in_flight = tasks.add.dispatch(1, 2).job
+    eventually(lambda: not request.exists())
+    Queue.objects.pause("default")
+    stall(SETTLER)
+    announcement.release()
+    for job in (in_flight, queued):
+        assert wait_for_status(job, Status.PENDING)["recoveries"] == 1
 
 
 @pytest.mark.slow
