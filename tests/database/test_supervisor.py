@@ -191,6 +191,7 @@ def test_a_child_that_does_not_leave_is_killed_in_the_end(embedded, monkeypatch)
 def test_only_a_child_that_stays_is_told_of_a_killed_run():
     """One that was told to stop may not look any more at what it hears."""
     worker, told = Supervisor(options(), DrainProgress()), []
+    worker._wakeup.close()  # it never runs
 
     def child(name, **given):
         given = {"name": name, "is_leaving": False, "was_told": False, **given}
@@ -229,6 +230,7 @@ def test_a_stop_is_over_before_kubernetes_kills_whether_the_database_answers_or_
         until_killed = conf.shutdown_timeout + threads.GRACE
     assert until_killed + threads.GIVING_BACK < 30
     worker, waits = Supervisor(options(), DrainProgress()), []
+    worker._wakeup.close()  # it never runs
     monkeypatch.setattr(worker._keeper, "close", waits.append)
     worker._leave_at = clock.now() + 0.5
     worker._end()
