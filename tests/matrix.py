@@ -150,19 +150,6 @@ ON_MYSQL = _files(
     "session_reset",
     "settle",
 )
-# The races for the lease and the dedup id. MariaDB has all the others too.
-RACES_ON_MYSQL = _files(
-    "concurrency",
-    "claim",
-    "dedup",
-    "dedup_interleavings",
-    "dedup_repeatable_read",
-    "dedup_rollbacks",
-    "deferred",
-    "lease_renew",
-    "remove",
-    "settle",
-)
 # Tests of processes, signals and options, whose statements other tests send to every server.
 # The whole matrix has them on SQLite and PostgreSQL.
 ABOUT_PROCESSES = [
@@ -265,7 +252,7 @@ def usual(database, *, is_matrix=False):
     if kind_of(database) == "mariadb":
         parts["statements"] += MODEL_EXAMPLES
     if kind_of(database) == "mysql" and not is_matrix:
-        parts = {"races": RACES_ON_MYSQL, "statements": ON_MYSQL}
+        parts["statements"] = ON_MYSQL
     if kind_of(database) != "mariadb":
         parts["kills"] = [*LOST_SERVERS]
         if kind_of(database) == "postgres":
