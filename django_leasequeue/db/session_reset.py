@@ -107,11 +107,11 @@ _DISCARD = (
     "SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; UNLISTEN *; "
     "DISCARD TEMP; DISCARD SEQUENCES; "
 )
-# Returns no row if cursors or statements are left, and then the connection is closed. A Python
-# object may still refer to them by name, and close one in the middle of the next job.
-_UNLOCK = (
-    "SELECT pg_catalog.pg_advisory_unlock_all() "
-    "WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_cursors) "
+_UNLOCK = "SELECT pg_catalog.pg_advisory_unlock_all()"
+_DROP_NAMED = f"CLOSE ALL; DEALLOCATE ALL; {_UNLOCK}"
+# Returns no row if cursors or statements made by PREPARE are left.
+_CHECK_NAMED = (
+    f"{_UNLOCK} WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_cursors) "
     "AND NOT EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE from_sql)"
 )
 # By the driver's connection, whether it leads to the server itself and not to a pooler.
@@ -154,12 +154,17 @@ class _PostgreSQLReset(SessionReset):
 
     def _discard(self) -> bool:
         driver, threshold = self.driver, self._options.get("prepare_threshold")
-        if threshold is not None:
-            driver.prepare_threshold = (
-                None  # several statements can't be prepared as one
-            )
         with self.connection.cursor() as cursor:
-            cursor.execute(self._sql + _UNLOCK)
+            if threshold is None and not self.connection._named_cursor_idx:
+                cursor.execute(self._sql + _DROP_NAMED)
+                return True
+            # The slower check drops nothing that Python still refers to: psycopg's prepared
+            # statements, or the cursor of an unfinished iterator(), which is closed whenever the
+            # garbage collector finds it.
+            if threshold is not None:
+                # Several statements can't be prepared as one.
+                driver.prepare_threshold = None
+            cursor.execute(self._sql + _CHECK_NAMED)
             # psycopg starts at the first result; psycopg2 has only the last.
             while hasattr(driver, "pgconn") and cursor.nextset():
                 pass

@@ -328,8 +328,12 @@ def test_a_connection_whose_reset_fails_is_closed():
         ("PREPARE leftover AS SELECT 1", "EXECUTE leftover"),
     ],
 )
-def test_a_connection_with_cursors_or_prepared_statements_is_closed(change, query):
-    assert_does_not_leak(lambda: execute(change), query, reused=False)
+@pytest.mark.parametrize("prepares", [False, True])
+def test_cursors_and_prepared_statements(options, change, query, prepares):
+    if prepares:
+        pytest.importorskip("psycopg")
+        options["prepare_threshold"] = 5
+    assert_does_not_leak(lambda: execute(change), query, reused=not prepares)
 
 
 @postgresql
@@ -351,9 +355,12 @@ def test_an_unfinished_iterator_does_not_break_the_next_job():
 
 @postgresql
 def test_postgresql_options_hold_for_each_job(options):
+    from django.db.backends.postgresql.psycopg_any import IsolationLevel
+
+    level = IsolationLevel.SERIALIZABLE
     options |= {
         "assume_role": "pg_monitor",
-        "isolation_level": 4,
+        "isolation_level": level,
         "options": "-c app.tenant=shared",
     }
     connections.settings["default"]["TIME_ZONE"] = "Asia/Tokyo"
@@ -367,18 +374,17 @@ def test_postgresql_options_hold_for_each_job(options):
             )
         seen.append([*row, connection.isolation_level])
         execute(SET_TENANT, "SET ROLE NONE", "SET TIME ZONE 'UTC'")
-        connection.connection.isolation_level = 2
+        connection.connection.isolation_level = IsolationLevel.REPEATABLE_READ
 
     first, second = drivers_of(task, task)
     assert first is second
-    assert seen == [["pg_monitor", "serializable", "shared", "Asia/Tokyo", 4]] * 2
+    assert seen == [["pg_monitor", "serializable", "shared", "Asia/Tokyo", level]] * 2
 
 
 @postgresql
 @pytest.mark.parametrize("threshold", [0, 1])
 def test_psycopg_s_prepared_statements_are_kept(options, threshold):
-    if connection.Database.__name__ == "psycopg2":
-        pytest.skip("psycopg2 prepares nothing")
+    pytest.importorskip("psycopg")
     options |= {"server_side_binding": True, "prepare_threshold": threshold}
     assert_does_not_leak(lambda: execute(SET_TENANT))
     seen = []
