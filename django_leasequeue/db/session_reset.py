@@ -179,6 +179,8 @@ class _PostgreSQLReset(SessionReset):
 # By alias, whether the server accepts change_user(). A proxy or an authentication plugin may not,
 # and the server delays each refusal by a second.
 _accepts_change_user: dict[str, bool] = {}
+# "Server has gone away" and "Lost connection", which are no refusals.
+_CONNECTION_LOST = (2006, 2013)
 
 
 def _can_change_user(driver: Any, params: dict[str, Any]) -> bool:
@@ -214,8 +216,9 @@ class _MySQLReset(SessionReset):
             self.driver.change_user(
                 params["user"], params.get("password", ""), params["database"]
             )
-        except self.connection.Database.Error:
-            _accepts_change_user.setdefault(alias, False)
+        except self.connection.Database.Error as error:
+            if error.args[0] not in _CONNECTION_LOST:
+                _accepts_change_user.setdefault(alias, False)
             raise
         _accepts_change_user[alias] = True
         return True

@@ -46,6 +46,13 @@ def test_the_speed_benchmark(tmp_path):
         assert f"| {name} |" in done.stdout
 
 
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="it compares two commits")
+def test_the_sessions_benchmark():
+    options = ["--n", "20", "--turns", "1", "--against", "HEAD", "--only", "one update"]
+    done = run("sessions", "--db", settings.DATABASE, *options)
+    assert re.search(r"\n\| one update( \| [\d,.]+){4} \|", done.stdout), done.stdout
+
+
 def test_limits_under_kills():
     """No key ever runs more than its limit, whichever worker dies, and no slot stays behind."""
     done = run("limits", "--db", settings.DATABASE, "--seconds", "5")

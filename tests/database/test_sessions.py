@@ -19,7 +19,7 @@ from django_leasequeue.worker.run.connections import keep_connections, next_job
 from tests import tasks
 from tests.database.test_atomic import claimed_row
 from tests.database.test_atomic import run as run_atomic
-from tests.database.test_connections import end, number_of
+from tests.database.test_connections import end, in_fork, number_of
 from tests.helpers import DEADLINE, eventually, in_thread
 from tests.models import Effect
 from tests.task_runs import claimed, run
@@ -224,6 +224,20 @@ def test_a_connection_is_not_reused_after_its_settings_have_changed():
     drivers_of(write, switch, write)
     assert [one.name for one in Effect.objects.using("other")] == ["other"]
     assert [one.name for one in Effect.objects.all()] == ["b", "b"]
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_a_forked_process_does_not_get_the_kept_connection():
+    def connect_and_close():
+        assert sessions.driver_of(connections["default"]) is None
+        write()
+        connections.close_all()
+
+    def fork():
+        assert in_fork(connect_and_close) == 0
+
+    first, second = drivers_of(write, fork)
+    assert first is second
 
 
 def test_close_closes_a_kept_connection():

@@ -15,6 +15,7 @@ import math
 import select
 from typing import Any
 
+from django.db import Error
 from django.utils.functional import cached_property
 
 from django_leasequeue import clock
@@ -65,6 +66,11 @@ class Sessions:
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
+        # Not Exception: this code also runs inside tasks, where JobTimeout must get through.
+        driver_module = getattr(
+            connection, "Database", None
+        )  # the dummy backend has none
+        self._errors = (Error, getattr(driver_module, "Error", Error))
         self._open, self._close = connection.get_new_connection, connection.close
         connection.get_new_connection, connection.close = self._get_driver, self.close
         #: The driver's connection, from its reset until the next connect().
@@ -121,7 +127,10 @@ class Sessions:
 
     def close(self) -> None:
         """Close the connection, whether in use or kept."""
-        self._close_kept()
+        if (kept := self.kept) is not None:
+            self.forget()
+            with contextlib.suppress(*self._errors):
+                kept.close()
         driver = self._connection.connection
         if self._attributes is not None and pools.is_pooled(driver):
             # A task closes it, and the pool could hand it to another job at once.
@@ -145,20 +154,24 @@ class Sessions:
 
     def _reset_for_pool(self, driver: Any) -> None:
         is_reset = False
-        with contextlib.suppress(Exception):
-            is_reset = self._try_reset(driver)
-        self._reset = None
-        if not is_reset:
-            pools.disconnect(driver)
+        try:
+            with contextlib.suppress(*self._errors):
+                is_reset = self._try_reset(driver)
+        finally:
+            self._reset = None
+            if not is_reset:
+                pools.disconnect(driver)
 
     def _get_driver(self, params: dict[str, Any]) -> Any:
         """Return the kept connection, or else open one. Django's connect() calls this."""
-        if self.kept is not None:
-            with contextlib.suppress(Exception):
-                if self._resume(params):
-                    driver, self.kept = self.kept, None
-                    return driver
-            self._close_kept()
+        # Taken first, so that a timeout that interrupts the next lines leaves nothing to reuse.
+        kept, self.kept = self.kept, None
+        if kept is not None:
+            with contextlib.suppress(*self._errors):
+                if self._resume(kept, params):
+                    return kept
+            with contextlib.suppress(*self._errors):
+                kept.close()
         connection = self._connection
         self._reset = None
         driver = self._open(params)
@@ -170,7 +183,7 @@ class Sessions:
             self._expires_at = clock.now() + lifetime
         return driver
 
-    def _resume(self, params: dict[str, Any]) -> bool:
+    def _resume(self, driver: Any, params: dict[str, Any]) -> bool:
         """Prepare the kept connection for a new session; return whether it can be used."""
         connection = self._connection
         if (
@@ -178,10 +191,10 @@ class Sessions:
             or params != self._params
             or clock.now() >= self._expires_at
             or self._idle_since <= _distrusted_until
-            or _was_cut(self.kept)
+            or _was_cut(driver)
         ):
             return False
-        connection.connection = self.kept
+        connection.connection = driver
         try:
             must_test = connection.health_check_enabled or is_doubtful(self._idle_since)
             if must_test and not connection.is_usable():
@@ -190,13 +203,6 @@ class Sessions:
             return True
         finally:
             connection.connection, connection.errors_occurred = None, False
-
-    def _close_kept(self) -> None:
-        driver, self.kept = self.kept, None
-        if driver is not None:
-            self._reset = None
-            with contextlib.suppress(Exception):
-                driver.close()
 
 
 def _was_cut(driver: Any) -> bool:
