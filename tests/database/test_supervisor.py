@@ -188,6 +188,14 @@ def test_a_child_that_does_not_leave_is_killed_in_the_end(embedded, monkeypatch)
     assert child._process.wait(60) == -signal.SIGKILL
 
 
+def test_leaving_child_has_the_shutdown_timeout_for_its_log():
+    worker = Supervisor(options(shutdown_timeout=600), DrainProgress())
+    worker._wakeup.close()  # it never runs
+    child, before = SimpleNamespace(), clock.now()
+    worker._handle(None, child, {"do": "leaving"})
+    assert child.kill_at > before + 600
+
+
 def test_only_a_child_that_stays_is_told_of_a_killed_run():
     """One that was told to stop may not look any more at what it hears."""
     worker, told = Supervisor(options(), DrainProgress()), []

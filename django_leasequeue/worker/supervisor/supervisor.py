@@ -43,8 +43,8 @@ from django_leasequeue.worker.threads import (
     what_follows,
 )
 
-# Seconds that a child has to end after it has said that it leaves. It holds no job by then,
-# so this only bounds what its own exit handlers may take.
+# Minimum seconds that a child has to end after it has said that it leaves. It holds no job by
+# then, so this only bounds its log handlers and exit handlers.
 _LEAVING = 30.0
 # Seconds between two looks at the children's memory.
 _LOOK_EVERY = 2.0
@@ -426,7 +426,9 @@ class Supervisor:
                 self._retire(place, child)
             case {"do": "leaving"}:
                 child.is_leaving = True
-                child.kill_at = clock.now() + _LEAVING
+                # It waits for its log handlers for up to the shutdown timeout.
+                seconds = max(_LEAVING, self._options.shutdown_timeout + GRACE)
+                child.kill_at = clock.now() + seconds
 
     # KeeperEvents: called by the keeper, in its thread.
 
