@@ -32,6 +32,7 @@ from django_leasequeue import clock, loggers
 from django_leasequeue.loggers import LogLine
 from django_leasequeue.worker.call_queue import MAX_CALLS, CallQueue
 from django_leasequeue.worker.log import FORMATTER, logger, make_safe, plural, try_write
+from django_leasequeue.worker.run import own_lease
 
 # Seconds after which a handler or exporter counts as hung. Sending a mail can take several.
 HUNG_SECONDS = 10.0
@@ -48,8 +49,9 @@ _MAX_WAITS, _WINDOW_SECONDS = 50, 0.1
 _MAX_BACKLOG = 200
 # Seconds between two warnings about dropped output.
 _DROPPED_INTERVAL = 60.0
-# Loggers of other packages that a statement, a commit, a signal or a warning reaches.
+# Loggers of other packages that a statement, a signal, a warning or an event loop reaches.
 _FOREIGN_LOGGERS = (
+    "asyncio",
     "django.db.backends",
     "django.db.backends.base",
     "django.dispatch",
@@ -72,10 +74,10 @@ class _Output:
 
     def __init__(self) -> None:
         self._warnings: deque[_Warning] = deque(maxlen=2 * MAX_CALLS)
-        # The log thread's own cache clients. Those in a job's context aren't thread-safe.
-        self._clients = Context()
+        # Replaces the variables of a caller's context that the log thread must not share.
+        self._overrides = Context()
         self.lines = CallQueue("leasequeue-log", _close_connections)
-        self.lines.put(_call_quietly, self._clients.run, _create_cache_clients)
+        self.lines.put(_call_quietly, self._overrides.run, _set_overrides)
         self.spans = CallQueue("leasequeue-spans", _close_connections)
         self.foreign_loggers = [logging.getLogger(name) for name in _FOREIGN_LOGGERS]
         self._hung: set[CallQueue] = set()
@@ -137,8 +139,8 @@ class _Output:
     def _write(
         self, write: Callable[[], None], warning: _Warning | None = None
     ) -> None:
-        for variable, clients in self._clients.items():
-            variable.set(clients)
+        for variable, value in self._overrides.items():
+            variable.set(value)
         try_write(write)
         if warning is not None:
             warning.line = None
@@ -192,7 +194,10 @@ class _Output:
                     _print(FORMATTER.format(record))
 
 
-def _create_cache_clients() -> None:
+def _set_overrides() -> None:
+    # A connection that a handler opens is not the connection of the job that logged.
+    own_lease.enter(None)
+    # The cache clients in a job's context aren't thread-safe.
     for alias in caches:
         client: Any = SimpleLazyObject(partial(caches.create_connection, alias))
         caches[alias] = client
@@ -232,7 +237,7 @@ _unfinished: _Output | None = None
 def deferred() -> Iterator[None]:
     """Return a block in which a worker's output is queued. Blocks may nest or overlap.
 
-    Its end waits only briefly for the output: call flush() first to wait longer.
+    The last one to end waits only briefly for the output: call flush() first to wait longer.
     """
     global _users, _active, _unfinished
     with _lock:
@@ -249,7 +254,8 @@ def deferred() -> Iterator[None]:
     finally:
         is_finished = False
         try:
-            is_finished = finish()
+            # The output of other blocks may be queued, and the last of them waits for it.
+            is_finished = _users == 1 and finish()
         finally:  # A signal may interrupt the wait.
             _leave(output, is_finished)
 

@@ -321,3 +321,51 @@ def test_quick_jobs_do_not_outrun_a_working_handler(caplog, monkeypatch):
             output.catch_up()
         assert output.flush(DEADLINE)
     assert caplog.messages == [f"Job {number} starts" for number in range(50)]
+
+
+def test_event_loop_starts_without_waiting_for_the_log_of_asyncio(blocker, caplog):
+    """The thread that claims creates the loop, and asyncio logs that."""
+
+    async def nothing():
+        pass
+
+    caplog.set_level(logging.DEBUG, "asyncio")
+    with temporary_task(nothing, name="nothing") as task, handler(blocker, "asyncio"):
+        task.dispatch()
+        drain_while_blocked(blocker, {"succeeded": 1})
+
+
+def test_connection_of_a_handler_is_not_taken_for_that_of_the_run():
+    """A run's connection decides whether its lease may last: see own_lease.may_last()."""
+
+    def emit(record):
+        connections["default"].close()
+        Effect.objects.count()
+
+    def keeps_connection(context):
+        Effect.objects.count()
+        logger.info("A line of the worker, in the task's thread.")
+        assert output.flush(DEADLINE)
+        return context.connection is connections["default"]
+
+    with temporary_task(keeps_connection, name="keeps", takes_context=True) as task:
+        job = task.dispatch().job
+        with handler(emit):
+            run_job(job.pk)
+    job.refresh_from_db()
+    assert job.result is True
+
+
+def test_only_the_last_block_gives_up_on_the_log(blocker, capsys, monkeypatch):
+    """As when two requests call run_job(), and a mail about the other one's job is being sent."""
+    monkeypatch.setattr(output, "_MIN_FLUSH_SECONDS", 0.01)
+    monkeypatch.setattr(output, "_LAST_WORDS_SECONDS", DEADLINE)
+    with handler(blocker), output.deferred():
+        try:
+            with output.deferred():
+                logger.error("Job 7 failed")
+                blocker.wait()
+        finally:
+            blocker.release()
+        assert output.flush(DEADLINE)
+    assert capsys.readouterr().err == ""

@@ -41,8 +41,8 @@ _PART = 0.5
 _run: ContextVar[_Run | None] = ContextVar("leasequeue_run", default=None)
 
 
-def enter(run: _Run) -> None:
-    """Have the transactions that follow in this context renew the lease of `run`."""
+def enter(run: _Run | None) -> None:
+    """Have the transactions that follow in this context renew the lease of `run`, if any."""
     _run.set(run)
 
 
