@@ -64,8 +64,10 @@ def test_full_pipe_stops_neither_jobs_nor_the_exit(where):
             os.write(pipe, b".")
     os.set_blocking(pipe, True)
     Job.objects.dispatch_many([tasks.add.spec(n, n) for n in range(20)])
+    # The checks run before the worker starts, and would wait to print a warning.
+    arguments = "runjobs", where, "--shutdown-timeout=1", "--skip-checks"
     process = subprocess.Popen(
-        [sys.executable, "-m", "django", "runjobs", where, "--shutdown-timeout=1"],
+        [sys.executable, "-m", "django", *arguments],
         stdout=pipe,
         stderr=pipe,
         cwd=ROOT,
