@@ -30,7 +30,11 @@ from django_leasequeue.db.errors import (
     is_refusal,
     is_transient,
 )
-from django_leasequeue.db.transactions import is_read_committed, read_committed
+from django_leasequeue.db.transactions import (
+    is_read_committed,
+    isolation_variable,
+    read_committed,
+)
 from django_leasequeue.loggers import PackageLogger
 
 # Seconds for which `lock_if_unchanged` asks InnoDB for locks without queueing, since it keeps
@@ -318,10 +322,7 @@ def reads_are_fresh(connection: Any) -> bool:
             cursor.execute("SHOW transaction_isolation")
             # Which has no dirty reads.
             return cursor.fetchone()[0] in ("read committed", "read uncommitted")
-        if connection.mysql_is_mariadb:
-            cursor.execute("SELECT @@tx_isolation")
-        else:
-            cursor.execute("SELECT @@transaction_isolation")
+        cursor.execute(f"SELECT @@{isolation_variable(connection)}")
         return cursor.fetchone()[0].upper().replace("-", " ") == "READ COMMITTED"
 
 

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from django_leasequeue.db.prepared import is_own_session
+from django_leasequeue.db.transactions import isolation_variable
 
 # Options of the drivers' connections that apply to all later cursors and transactions.
 _DRIVER_OPTIONS = (
@@ -232,12 +233,7 @@ class _MySQLReset(SessionReset):
         if sql_mode := params.get("sql_mode"):
             sql += f", SESSION sql_mode = '{sql_mode}'"
         if level := connection.isolation_level:
-            is_old = connection.mysql_is_mariadb and connection.mysql_version < (
-                11,
-                1,
-                1,
-            )
-            name = "tx_isolation" if is_old else "transaction_isolation"
+            name = isolation_variable(connection)
             sql += f", SESSION {name} = '{level.replace(' ', '-')}'"
         with connection.cursor() as cursor:
             if init_command := params.get("init_command"):

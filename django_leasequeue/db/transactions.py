@@ -106,6 +106,12 @@ def is_read_committed(connection: Any) -> bool:
     return name.upper().replace("_", " ") == "READ COMMITTED"
 
 
+def isolation_variable(connection: Any) -> str:
+    """Return the name of MySQL's or MariaDB's system variable for the isolation level."""
+    is_old = connection.mysql_is_mariadb and connection.mysql_version < (11, 1, 1)
+    return "tx_isolation" if is_old else "transaction_isolation"
+
+
 def on_commit(call: Callable[[], Any], *, using: str) -> bool:
     """Call once the open transaction has committed, or at once without one; return whether.
 
@@ -189,11 +195,11 @@ def open_transaction(connection: Any) -> bool:
 
 
 def _open_on_mysql(connection: Any) -> bool:
-    # This sets the level of the next transaction, so it names the one that Django has set.
-    level = (connection.isolation_level or "repeatable read").upper()
+    # Without a scope, this sets the level of the next transaction, which an open one forbids.
+    name = isolation_variable(connection)
     try:
         with connection.cursor() as cursor:
-            cursor.execute(f"SET TRANSACTION ISOLATION LEVEL {level}")
+            cursor.execute(f"SET @@{name} = @@SESSION.{name}")
     except Error as error:
         if error.args[:1] != (_MYSQL_IN_PROGRESS,):
             raise

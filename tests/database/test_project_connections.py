@@ -141,6 +141,21 @@ def test_only_djangos_options_prepare_dispatches(options, prepared):
     assert sorted({sql.split()[0] for (sql,) in found}) == prepared
 
 
+@pytest.mark.skipif(connection.vendor != "mysql", reason="other drivers need no probe")
+def test_open_transaction_keeps_the_isolation_level_of_the_session():
+    level = "SET SESSION TRANSACTION ISOLATION LEVEL READ UNCOMMITTED"
+    with connected_with(isolation_level=None, init_command=level):
+        connection.ensure_connection()
+        other = connection.copy()
+        with contextlib.closing(other), other.cursor() as cursor:
+            job = add.dispatch(1, 2).job
+            cursor.execute("BEGIN")
+            cursor.execute("DELETE FROM leasequeue_job WHERE id = %s", [job.pk])
+            assert not open_transaction(connection)
+            # Only this level sees the uncommitted delete.
+            assert not Job.objects.exists()
+
+
 @pytest.fixture
 def table_role():
     """Connect as a role with privileges on the tables, but none on their sequences."""
