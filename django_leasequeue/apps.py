@@ -47,8 +47,9 @@ def _exclude_from_orm_caches(label: str) -> None:
     """
     project: Any = settings
     if apps.is_installed("cachalot"):
-        excluded = getattr(settings, "CACHALOT_UNCACHABLE_APPS", ())
-        project.CACHALOT_UNCACHABLE_APPS = [*excluded, label]
+        excluded = getattr(settings, "CACHALOT_UNCACHABLE_APPS", None) or ()
+        if label not in excluded:
+            project.CACHALOT_UNCACHABLE_APPS = [*excluded, label]
     if apps.is_installed("cacheops"):
         # A worker also reads Django's table of migrations, which a profile for "*.*" would cache.
         profiles = dict.fromkeys([f"{label}.*", "migrations.*"])

@@ -17,6 +17,20 @@ def test_cachalot_keeps_the_projects_exclusions(settings):
     assert not hasattr(settings, "CACHEOPS")
 
 
+def test_cachalot_with_none_for_no_exclusions(settings):
+    settings.CACHALOT_UNCACHABLE_APPS = None
+    load_beside("cachalot")
+    assert settings.CACHALOT_UNCACHABLE_APPS == ["leasequeue"]
+
+
+def test_loading_again_adds_no_second_exclusion(settings):
+    """Django loads the apps again whenever a test overrides INSTALLED_APPS."""
+    settings.CACHALOT_UNCACHABLE_APPS = []
+    load_beside("cachalot")
+    load_beside("cachalot")
+    assert settings.CACHALOT_UNCACHABLE_APPS == ["leasequeue"]
+
+
 def test_cacheops_keeps_the_projects_profiles(settings):
     profile = {"ops": "all", "timeout": 60}
     settings.CACHEOPS = {"*.*": profile}
