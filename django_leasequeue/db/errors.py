@@ -74,11 +74,10 @@ T = TypeVar("T")
 
 def is_transient(error: BaseException, connection: Any) -> bool:
     """Whether the statement was definitely rolled back and may simply be run again."""
-    cause = error.__cause__
     if connection.vendor == "mysql":
         return _mysql_number(error) in _MYSQL_PASSING
     if connection.vendor == "postgresql":
-        return getattr(cause, "sqlstate", None) in _POSTGRES_PASSING
+        return _sqlstate(error) in _POSTGRES_PASSING
     return isinstance(error, OperationalError) and str(error).startswith(
         _SQLITE_PASSING
     )
@@ -145,7 +144,7 @@ def is_lock_wait(error: BaseException, connection: Any) -> bool:
     if connection.vendor == "mysql":
         return _mysql_number(error) in _MYSQL_LOCK_WAIT
     if connection.vendor == "postgresql":
-        return getattr(error.__cause__, "sqlstate", None) == _POSTGRES_LOCK_WAIT
+        return _sqlstate(error) == _POSTGRES_LOCK_WAIT
     return False
 
 
@@ -155,7 +154,7 @@ def is_connection_lost(error: BaseException, connection: Any) -> bool:
         return isinstance(error, InterfaceError) or _mysql_number(error) in _MYSQL_LOST
     if connection.vendor == "postgresql":
         cause: Any = error.__cause__
-        state = getattr(cause, "sqlstate", None)
+        state = _sqlstate(error)
         if state is None:
             # psycopg has no code for a socket that broke or never opened.
             return isinstance(error, (InterfaceError, OperationalError))
@@ -172,7 +171,7 @@ def is_unwritable(error: BaseException, connection: Any) -> bool:
     if connection.vendor == "mysql":
         return _mysql_number(error) in _MYSQL_UNWRITABLE
     if connection.vendor == "postgresql":
-        return getattr(error.__cause__, "sqlstate", None) in _POSTGRES_UNWRITABLE
+        return _sqlstate(error) in _POSTGRES_UNWRITABLE
     return isinstance(error, OperationalError) and str(error).startswith(
         _SQLITE_UNWRITABLE
     )
@@ -185,7 +184,7 @@ def is_refusal(error: BaseException, connection: Any) -> bool:
     """
     if not isinstance(error.__cause__, connection.Database.Error):
         return False  # Django's own
-    state = getattr(error.__cause__, "sqlstate", None) or ""
+    state = _sqlstate(error) or ""
     if state.startswith(_POSTGRES_GENERAL) or _mysql_number(error) in _MYSQL_GENERAL:
         return False
     if connection.vendor == "sqlite" and isinstance(error, OperationalError):
@@ -235,7 +234,7 @@ def is_unmigrated(error: BaseException, connection: Any) -> bool:
     if connection.vendor == "mysql":
         return _mysql_number(error) in _MYSQL_UNMIGRATED
     if connection.vendor == "postgresql":
-        return getattr(error.__cause__, "sqlstate", None) in _POSTGRES_UNMIGRATED
+        return _sqlstate(error) in _POSTGRES_UNMIGRATED
     return isinstance(error, OperationalError) and any(
         words in str(error) for words in _SQLITE_UNMIGRATED
     )
@@ -257,6 +256,12 @@ def saying_what_to_migrate(rows: models.QuerySet[Any]) -> Iterator[None]:
             if note not in getattr(error, "__notes__", ()):
                 error.add_note(note)
         raise
+
+
+def _sqlstate(error: BaseException) -> str | None:
+    """Return PostgreSQL's error code: `sqlstate` in psycopg 3, `pgcode` in psycopg2."""
+    cause = error.__cause__
+    return getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
 
 
 def _mysql_number(error: BaseException) -> int | None:
@@ -303,7 +308,7 @@ def _server(connection: Any) -> tuple[Any, ...]:
 def _is_lost(error: Error, connection: Any) -> bool:
     if not is_connection_lost(error, connection):
         return False
-    if getattr(error.__cause__, "sqlstate", None) or connection.vendor != "postgresql":
+    if _sqlstate(error) or connection.vendor != "postgresql":
         return True
     # psycopg has the same error for a statement that it can't send, such as one of more than
     # 65,535 parameters.

@@ -2,6 +2,7 @@
 
 import contextlib
 import threading
+from types import SimpleNamespace
 
 import pytest
 from django.db import (
@@ -547,3 +548,28 @@ def test_rerun_asks_what_is_worth_it():
     done = retry_if(lambda error, connection: True, "default", DEADLINE, calls)
     assert done == "done"
     assert calls.count == 3
+
+
+# --- psycopg2
+
+
+@pytest.mark.skipif(not is_vendor("postgresql"), reason="a driver for PostgreSQL")
+@pytest.mark.parametrize(
+    ("code", "severity", "expected"),
+    [
+        ("40P01", "ERROR", {"passing"}),
+        ("55P03", "ERROR", {"passing", "wait"}),
+        ("53100", "ERROR", {"unwritable"}),
+        ("57014", "ERROR", set()),
+        ("57P01", "FATAL", {"lost"}),
+        (None, None, {"lost"}),
+    ],
+)
+def test_psycopg2_has_the_sqlstate_in_pgcode(code, severity, expected):
+    """The error is built by hand, since the tests run with psycopg 3."""
+    cause = Exception()
+    cause.pgcode = code
+    cause.diag = SimpleNamespace(severity_nonlocalized=severity)
+    error = OperationalError()
+    error.__cause__ = cause
+    assert kinds(error) == expected
