@@ -144,6 +144,59 @@ def test_the_task_sees_jobtimeout_and_can_clean_up_in_the_database(limit, slow):
     assert Effect.objects.filter(name="cleanup").exists()
 
 
+def test_a_cancelled_select_leaves_the_connection_usable(limit):
+    """MySQL reports the columns first, and the cancel only when the rows are read."""
+    if connection.vendor != "mysql":
+        pytest.skip("other drivers read a result in one call")
+    Effect.objects.create(name="row")
+    endless = Effect.objects.extra(select={"slow": "SLEEP(3600)"})
+
+    def task():
+        try:
+            list(endless)
+        except JobTimeout:
+            Effect.objects.create(name="cleanup")
+
+    with in_thread(lambda: run_plain(task, limit)) as job:
+        eventually(is_sleeping)
+        limit.expire()
+        job.result()
+    assert Effect.objects.filter(name="cleanup").exists()
+
+
+def is_sleeping():
+    with connection.cursor() as cursor:
+        return cursor.execute(
+            "SELECT 1 FROM information_schema.processlist "
+            "WHERE db = DATABASE() AND state = 'User sleep'"
+        )
+
+
+def test_the_interrupt_waits_until_the_thread_has_left_the_driver(limit, monkeypatch):
+    """An exception between sending a statement and reading its result breaks the connection."""
+    monkeypatch.setattr(statement_cancel, "_MAX_RETURN_WAIT", DEADLINE)
+    steps = []
+
+    def driver(execute, *args):
+        limit.expire()
+        eventually(lambda: cancel.called)
+        limit.wait_for_checks()
+        steps.append("result read")
+        return execute(*args)
+
+    def task():
+        connection.ensure_connection()
+        try:
+            with connection.execute_wrapper(driver):
+                Effect.objects.count()
+        except JobTimeout:
+            steps.append("interrupted")
+
+    with mock.patch.object(statement_cancel, "cancel_statement") as cancel:
+        assert isinstance(run_plain(task, limit), Failed)
+    assert steps == ["result read", "interrupted"]
+
+
 def test_a_connection_that_the_interrupt_broke_is_no_outage(limit, slow):
     def task():
         try:

@@ -7,6 +7,9 @@ A cancel request hits whichever statement is running when it arrives. Until the 
 confirmed the request, the run therefore can't send another statement, return the connection to a
 pool, or hand its thread to the next job.
 
+An exception inside the driver leaves a result unread, and the connection then refuses the
+statements of the task's cleanup. So the interrupt waits until the thread has left the driver.
+
 JobTimeout can be raised at any line that the task's thread executes here, so those lines take no
 lock.
 """
@@ -28,6 +31,10 @@ from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.progress import Paused
 from django_leasequeue.worker.threads import call_untraced
 
+# Seconds before an interrupt, in which a short statement, commit or fetch can finish.
+_INTERRUPT_DELAY = 0.05
+# Seconds that an interrupt waits for a cancelled statement to return.
+_MAX_RETURN_WAIT = 1.0
 # Seconds before a cancel is sent. Most interrupted threads show by then that they are not in a
 # statement, which saves a connection on MySQL and spares their open cursors on SQLite.
 _CANCEL_DELAY = 0.05
@@ -61,9 +68,13 @@ class StatementCanceller:
         # Orders cancel() and the end of track(). Neither can be interrupted.
         self._lock = threading.Lock()
         self._is_cancelling = self._refuses_statements = False
+        #: Whether cancel() has yet to call its `interrupt()`.
+        self.is_interrupt_delayed = False
         # Connections whose threads have left the driver since the last cancel() began.
         self._idle: set[Any] = set()
-        # For each guarded connection, the function that removes the guard.
+        # Connections whose threads are in _execute().
+        self._executing: set[Any] = set()
+        # For each connection whose close() is guarded, the function that removes the guard.
         self._guards: dict[Any, Callable[[], None]] = {}
 
     @contextlib.contextmanager
@@ -89,6 +100,8 @@ class StatementCanceller:
                     with Paused():
                         self._wait_for_cancel(connection)
                     self._guards.pop(connection)()
+                with contextlib.suppress(ValueError):
+                    connection.execute_wrappers.remove(self._execute)
 
     @property
     def sessions(self) -> list[tuple[str, int]]:
@@ -103,31 +116,31 @@ class StatementCanceller:
     def cancel(self, interrupt: Callable[[], None] | None = None) -> None:
         """Cancel the running statements in a new thread. Never waits for the database.
 
-        `interrupt()` is called first, so that the task sees its timeout rather than the driver's
-        error. The statements of its cleanup are held back by then.
+        Further statements and the driver's errors are held back until `interrupt()` has been
+        called, so that the task sees its timeout instead.
         """
         with self._lock:
             targets = self._open()
             for connection in targets:
-                self._guard(connection)
+                self._guard_close(connection)
             if self._is_cancelling:
                 targets = []  # their next statements are still held back
             elif targets:
                 self._is_cancelling, self._idle = True, set()
+        if targets:
+            self.is_interrupt_delayed = interrupt is not None
+            try:
+                threading.Thread(
+                    target=call_untraced,
+                    args=(self._send_cancels, targets, interrupt),
+                    name="leasequeue-cancel",
+                    daemon=True,
+                ).start()
+                return
+            except RuntimeError:  # the system has no more threads
+                self._is_cancelling = self.is_interrupt_delayed = False
         if interrupt is not None:
             interrupt()
-        if not targets:
-            return
-        arguments = (self._send_cancels, targets)
-        try:
-            threading.Thread(
-                target=call_untraced,
-                args=arguments,
-                name="leasequeue-cancel",
-                daemon=True,
-            ).start()
-        except RuntimeError:  # the system has no more threads
-            self._is_cancelling = False
 
     def refuse_statements(self) -> None:
         """Cancel the running statements, and raise JobTimeout for every further one."""
@@ -142,8 +155,9 @@ class StatementCanceller:
     def _register(self, own: list[Any], connection: Any) -> None:
         if connection not in own:
             own.append(connection)
-        if self._refuses_statements:
-            self._guard(connection)
+        if self._execute not in connection.execute_wrappers:
+            # Not appended: Django's execute_wrapper() pops the last one when its block ends.
+            connection.execute_wrappers.insert(0, self._execute)
         try:
             session = session_id(connection)
         except connection.Database.Error:
@@ -152,22 +166,12 @@ class StatementCanceller:
             self._sessions[connection] = session
             self._on_session()
 
-    def _guard(self, connection: Any) -> None:
-        """Make the connection's execute() and close() wait while a cancel is under way."""
-        own_close = vars(connection).get("close")
-        remove = partial(self._remove_guard, connection, own_close)
-        if self._guards.setdefault(connection, remove) is not remove:
-            return
-        connection.close = partial(self._close, connection, connection.close)
-        # Not appended: Django's execute_wrapper() pops the last one when its block ends.
-        connection.execute_wrappers.insert(0, self._execute)
-
-    def _remove_guard(self, connection: Any, own_close: Any) -> None:
-        vars(connection).pop("close", None)
-        if own_close is not None:
-            connection.close = own_close
-        with contextlib.suppress(ValueError):
-            connection.execute_wrappers.remove(self._execute)
+    def _guard_close(self, connection: Any) -> None:
+        """Make the connection's close() wait while a cancel is under way."""
+        if connection not in self._guards:
+            own_close = vars(connection).get("close")
+            self._guards[connection] = partial(_restore_close, connection, own_close)
+            connection.close = partial(self._close, connection, connection.close)
 
     def _execute(
         self,
@@ -177,10 +181,18 @@ class StatementCanceller:
         many: bool,
         context: dict[str, Any],
     ) -> Any:
-        self._wait_for_cancel(context["connection"])
-        if self._refuses_statements:
-            raise JobTimeout
-        return execute(sql, params, many, context)
+        connection = context["connection"]
+        try:
+            self._executing.add(connection)
+            self._wait_for_cancel(connection)
+            if self._refuses_statements:
+                raise JobTimeout
+            try:
+                return execute(sql, params, many, context)
+            finally:
+                self._wait_for_cancel(connection)
+        finally:
+            self._executing.discard(connection)
 
     def _close(self, connection: Any, close: Callable[[], None]) -> None:
         self._wait_for_cancel(connection)
@@ -192,7 +204,14 @@ class StatementCanceller:
             self._idle.add(connection)
             time.sleep(_POLL_INTERVAL)
 
-    def _send_cancels(self, targets: list[Any]) -> None:
+    def _send_cancels(
+        self, targets: list[Any], interrupt: Callable[[], None] | None
+    ) -> None:
+        if interrupt is not None:
+            time.sleep(_INTERRUPT_DELAY)
+            if not self._is_in_statement:
+                self._send_interrupt(interrupt)
+                interrupt = None
         errors = {}
         time.sleep(_CANCEL_DELAY)
         for connection in targets:
@@ -201,10 +220,29 @@ class StatementCanceller:
                 cancel_statement(connection, session, connection in self._idle)
             except Exception as error:
                 errors[connection.alias] = error
+        if interrupt is not None:
+            until = clock.now() + _MAX_RETURN_WAIT
+            while self._is_in_statement and clock.now() < until:
+                time.sleep(_POLL_INTERVAL)
+            self._send_interrupt(interrupt)
         # Before logging, which may have to wait for a lock of the interrupted thread.
         self._is_cancelling = False
         for alias, failure in errors.items():
             log_cancel_failure(alias, failure)
+
+    @property
+    def _is_in_statement(self) -> bool:
+        return not self._executing.copy() <= self._idle.copy()
+
+    def _send_interrupt(self, interrupt: Callable[[], None]) -> None:
+        interrupt()
+        self.is_interrupt_delayed = False
+
+
+def _restore_close(connection: Any, own_close: Any) -> None:
+    vars(connection).pop("close", None)
+    if own_close is not None:
+        connection.close = own_close
 
 
 def log_cancel_failure(alias: str, error: Exception) -> None:

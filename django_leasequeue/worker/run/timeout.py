@@ -158,6 +158,8 @@ class RunTimeLimit:
         now, interrupter = clock.now(), self._interrupter
         if now < self.deadline:
             return self.deadline
+        if self._statements.is_interrupt_delayed:
+            return now + _POLL_INTERVAL
         if interrupter is not None and interrupter.is_due(now >= self.deadline + GRACE):
             self._statements.cancel(interrupter.interrupt)
         elif not self._has_cancelled:
