@@ -159,6 +159,19 @@ def test_a_session_is_reset_before_it_returns_to_the_pool(pooled, closes, monkey
     assert alone(session_state) == before
 
 
+def test_a_connection_closed_in_a_raw_transaction_is_replaced(pooled):
+    """The pool's rollback would undo a reset."""
+
+    def task(_):
+        with connections["default"].cursor() as cursor:
+            cursor.execute("SET app.tenant = 7")
+            cursor.execute("BEGIN")
+        connections["default"].close()
+
+    run(task)
+    assert alone(session_state)[-1] is None
+
+
 def test_a_connection_that_was_cut_in_the_pool_fails_no_task(pooled, monkeypatch):
     """As all are when the server starts anew."""
     monkeypatch.setattr(sessions, "IDLE", 0)

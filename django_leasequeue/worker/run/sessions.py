@@ -20,6 +20,7 @@ from django.utils.functional import cached_property
 
 from django_leasequeue import clock
 from django_leasequeue.db.session_reset import SessionReset, session_reset
+from django_leasequeue.db.transactions import open_transaction
 from django_leasequeue.worker.run import pools
 
 # A connection unused for so many seconds is closed, or, if there is a job or CONN_MAX_AGE keeps it,
@@ -156,7 +157,9 @@ class Sessions:
         is_reset = False
         try:
             with contextlib.suppress(*self._errors):
-                is_reset = self._try_reset(driver)
+                # The pool would roll a reset back along with the transaction.
+                if not open_transaction(self._connection):
+                    is_reset = self._try_reset(driver)
         finally:
             self._reset = None
             if not is_reset:
