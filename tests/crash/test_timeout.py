@@ -207,6 +207,24 @@ def test_the_kill_waits_for_the_other_jobs_of_the_child(worker, announcement, tm
 
 
 @pytest.mark.slow
+def test_a_run_whose_kill_was_postponed_has_timed_out_at_a_stop(
+    worker, announcement, tmp_path
+):
+    with gate(tmp_path) as shut:
+        long = worker_tasks.pass_gate.dispatch(shut.path, "long").job
+        job = timeout_tasks.sleep_once.dispatch(announcement.path).job
+        process = worker("--threads=2", "--shutdown-timeout=0")
+        announcement.wait()
+        usual_kill = clock.now() + timeout_tasks.TIMEOUT + killed_runs.GRACE
+        eventually(lambda: clock.now() > usual_kill)
+        process.send(signal.SIGTERM)
+        assert process.wait() == 0
+    assert row(job)["status"] == Status.FAILED
+    assert_timed_out(job)
+    assert (row(long)["status"], row(long)["attempts"]) == (Status.PENDING, 0)
+
+
+@pytest.mark.slow
 def test_a_killed_child_leaves_no_statement_running(worker, announcement):
     """The interpreter is held, so the child can't cancel the statement itself."""
     if connection.vendor == "sqlite":

@@ -18,17 +18,20 @@ from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.states import Status
 from django_leasequeue.worker.child import time_limits
 from django_leasequeue.worker.child.time_limits import MAX_POSTPONEMENT
+from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.run import timeout
 from django_leasequeue.worker.run.timeout import GRACE
 from django_leasequeue.worker.supervisor.child_pool import (
     MAX_RETIRED_AFTER_TIMEOUTS,
     ChildPlace,
 )
+from django_leasequeue.worker.supervisor.supervisor import Supervisor
 from tests.executor import Working
 from tests.factories import JobFactory
 from tests.helpers import DEADLINE, eventually
 from tests.job_rows import row, temporary_task
 from tests.models import Effect
+from tests.workers import options as worker_options
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -167,6 +170,46 @@ def test_a_place_has_a_limited_number_of_retired_children(after_timeout, most):
         if place.may_retire:
             place.retire()
     assert len(place.retired) == most
+
+
+def retiring_child(after_timeout):
+    return SimpleNamespace(
+        number=1, name="a", pid=1, is_retiring=True, retires_after_timeout=after_timeout
+    )
+
+
+@pytest.fixture
+def supervisor():
+    made = Supervisor(worker_options(), DrainProgress())
+    yield made
+    made._wakeup.close()
+    made._selector.close()
+
+
+def test_a_child_that_cannot_be_replaced_yet_is_logged(supervisor, caplog):
+    place = ChildPlace(1, None)
+    for _ in range(MAX_RETIRED_AFTER_TIMEOUTS + 1):
+        assert "is not replaced yet" not in caplog.text
+        place.child = retiring_child(after_timeout=True)
+        supervisor._retire(place, place.child)
+    eventually(lambda: "is not replaced yet" in caplog.text)
+
+
+def test_timeouts_do_not_keep_max_jobs_from_replacing_a_child():
+    place = ChildPlace(1, None)
+    place.retired = [retiring_child(after_timeout=True)]
+    place.child = retiring_child(after_timeout=False)
+    assert place.may_retire
+
+
+def test_the_next_solo_child_starts_only_after_the_retiring_one(supervisor):
+    place = ChildPlace(2, None, is_solo=True)
+    place.child = retiring_child(after_timeout=True)
+    supervisor._retire(place, place.child)
+    assert place.start_at is None
+    place.child = None
+    place.vacated(is_stopping=False)
+    assert place.start_at is not None
 
 
 # --- Postponing the kill

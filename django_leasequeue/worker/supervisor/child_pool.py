@@ -83,10 +83,18 @@ class ChildPlace:
     @property
     def may_retire(self) -> bool:
         """Whether its child claims no more, and there is room for a successor beside it."""
-        if self.child is None or not self.child.is_retiring:
+        # Solo jobs must not overlap.
+        if self.child is None or not self.child.is_retiring or self.is_solo:
             return False
-        after_timeout = self.child.retires_after_timeout
-        return len(self.retired) < (MAX_RETIRED_AFTER_TIMEOUTS if after_timeout else 1)
+        return self.has_room(after_timeout=self.child.retires_after_timeout)
+
+    def has_room(self, *, after_timeout: bool) -> bool:
+        """Whether one more child may retire for this reason.
+
+        Timeouts are counted apart, so that they don't suspend --max-jobs and --max-memory.
+        """
+        alike = sum(one.retires_after_timeout == after_timeout for one in self.retired)
+        return alike < (MAX_RETIRED_AFTER_TIMEOUTS if after_timeout else 1)
 
     def retire(self) -> None:
         """Let the next child start though this one still has jobs."""

@@ -195,6 +195,15 @@ class ChildProcess:
             extra={"child_pid": self.pid, "job_ids": jobs},
         )
 
+    def record_stuck_runs(self) -> None:
+        """Count as timed out the runs whose kill was postponed until the child had ended anyway."""
+        now = clock.now()
+        self.overdue = [
+            TimedOutRun(run, run.timeout + now - run.deadline, caused_kill=False)
+            for run in self.timed.values()
+            if run.kill_at - run.postponed <= now
+        ]
+
     def end(self) -> None:
         """End it by SIGKILL, since it has no jobs that it can finish."""
         self.was_killed = True

@@ -85,10 +85,12 @@ class TimedRun:
 
 @dataclass(slots=True)
 class TimedOutRun:
-    """A run for which its child was killed, `seconds` after the run began."""
+    """A run that had timed out when its child ended, `seconds` after the run began."""
 
     run: TimedRun
     seconds: float
+    # False if the child ended for another reason, such as a stop.
+    caused_kill: bool = True
     # Cancels the run's statements, and until when to wait for that.
     _canceller: Thread | None = None
     _cancel_until: float = 0.0

@@ -231,7 +231,8 @@ class OrphanedJobs:
         self.cancelled: set[int] = set()
         # Runs whose outcome is stored, until take_killed() returns them.
         self._killed: list[KilledRun] = []
-        self._was_killed, self._overdue = bool(overdue), list(overdue)
+        self._overdue = list(overdue)
+        self._was_killed = any(late.caused_kill for late in overdue)
         # The jobs that a death counts for. Those whose outcome is stored are not held.
         held = {h.token: h.terms for h in holdings}
         self._started = {

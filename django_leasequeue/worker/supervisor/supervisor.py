@@ -27,7 +27,11 @@ from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.log import RELEASED, logger, plural, word_for
 from django_leasequeue.worker.messages import Message, Stall
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.supervisor.child_pool import ChildPlace, ChildPool
+from django_leasequeue.worker.supervisor.child_pool import (
+    MAX_RETIRED_AFTER_TIMEOUTS,
+    ChildPlace,
+    ChildPool,
+)
 from django_leasequeue.worker.supervisor.children import ChildProcess
 from django_leasequeue.worker.supervisor.keeper import Heartbeat, LeaseKeeper
 from django_leasequeue.worker.supervisor.killed_runs import TimedRun
@@ -171,8 +175,7 @@ class Supervisor:
             return
         self._memory_due_at = clock.now() + _LOOK_EVERY
         for place, child in self._pool.children():
-            # For memory, a place retires one child at a time: see ChildPlace.may_retire.
-            may_retire = not place.retired and not child.was_told
+            may_retire = not child.was_told and place.has_room(after_timeout=False)
             if may_retire and child.is_too_large(most):
                 child.was_told = True
                 why = f"it uses more than {most} MiB of memory"
@@ -181,8 +184,21 @@ class Supervisor:
     def _retire(self, place: ChildPlace, child: ChildProcess) -> None:
         """Start the successor of a child that claims no more, while its last jobs still run."""
         child.was_told = child.is_retiring = True
-        if place.may_retire and not self.stop.asked:
+        if self.stop.asked or place.child is not child:
+            return
+        if place.may_retire:
             place.retire()
+        elif place.is_solo:
+            # More solo jobs may be due, and a drain must not end before a child has checked.
+            place.is_wanted = True
+        elif child.retires_after_timeout:
+            logger.warning(
+                "Child %s is not replaced yet, so it claims no jobs: it and %s earlier children "
+                "are still finishing jobs after timeouts.",
+                child.number,
+                MAX_RETIRED_AFTER_TIMEOUTS,
+                extra={"worker": child.name, "child_pid": child.pid},
+            )
 
     def _check_for_stalls(self) -> None:
         """Replace children that have stalled, and kill them once they can finish nothing more."""
@@ -287,6 +303,8 @@ class Supervisor:
             self._selector.unregister(child.descriptor)
         pause, death, ran = 0.0, child.death, child.ran()
         lost_to_stall = None if death else child.lost_to_stall()
+        if death is None and not child.overdue:
+            child.record_stuck_runs()
         if child.was_replaced:
             place.retired.remove(child)
             place.returning += 1
