@@ -25,8 +25,10 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 from uuid import UUID
 
+from django_leasequeue import clock
 from django_leasequeue.jobs.claimed_job import ClaimedJob, terms_of
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.worker.progress import Paused
 from django_leasequeue.worker.run.outcome import wait_after_timeout
 
 # --- Shared memory
@@ -285,10 +287,15 @@ class Sender:
             self._backlog.append(line)
             if self._write():
                 return True
-            if wait and self._open and self._heard:
-                select.select([], [self._descriptor], [], wait)
-                return self._write()
-            return False
+        deadline = clock.now() + wait
+        while self._open and self._heard and (left := deadline - clock.now()) > 0:
+            # Without the lock, and paused: a stopped reader must not look like a stall here.
+            with Paused():
+                select.select([], [self._descriptor], [], left)
+            with self._lock:
+                if self._write():
+                    return True
+        return False
 
     def close(self) -> None:
         """Close the pipe; what still waits is dropped."""
@@ -423,7 +430,8 @@ class PipeToSupervisor:
     def ready(self, name: str, tasks: list[str]) -> None:
         """Report that the first claim is about to be made, and which tasks this child has."""
         self._sender.send({"do": "tasks", "names": tasks})
-        self._sender.send({"do": "ready", "name": name})
+        # The names may be more than the pipe holds.
+        self._sender.send({"do": "ready", "name": name}, _SEND_WAIT)
 
     def changed(self, path: str) -> None:
         """Report that a file of the project's code has changed."""

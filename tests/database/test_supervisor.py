@@ -7,6 +7,7 @@ import threading
 import uuid
 from datetime import timedelta
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from django.db import OperationalError
@@ -22,6 +23,7 @@ from django_leasequeue.worker import threads
 from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
+from django_leasequeue.worker.messages import Stall
 from django_leasequeue.worker.supervisor import child_pool, lease_table, supervisor
 from django_leasequeue.worker.supervisor.children import ChildProcess
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
@@ -194,6 +196,16 @@ def test_leaving_child_has_the_shutdown_timeout_for_its_log():
     child, before = SimpleNamespace(), clock.now()
     worker._handle(None, child, {"do": "leaving"})
     assert child.kill_at > before + 600
+
+
+def test_child_that_stalls_before_it_is_ready_is_replaced():
+    worker = Supervisor(options(), DrainProgress())
+    worker._wakeup.close()  # it never runs
+    place = child_pool.ChildPlace(1, None)
+    child = place.child = Mock(kill_at=None, started_at=clock.now())
+    child.name = None
+    worker._replace_stalled(place, child, Stall("MainThread", "", set()))
+    assert (place.child, place.retired) == (None, [child])
 
 
 def test_only_a_child_that_stays_is_told_of_a_killed_run():

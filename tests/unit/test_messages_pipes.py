@@ -2,11 +2,14 @@
 
 import itertools
 import os
+from queue import SimpleQueue
 
 import pytest
 
 from django_leasequeue.worker import messages
 from django_leasequeue.worker.messages import Receiver, Sender
+from django_leasequeue.worker.progress import Watched
+from tests.helpers import DEADLINE, eventually, in_thread
 
 
 @pytest.fixture
@@ -92,6 +95,24 @@ def test_room_that_comes_in_time_is_used(ends):
         pass
     receiver.read()
     assert sender.send({"n": 2}, 60) is True
+
+
+def test_waiting_for_room_is_no_stall_and_blocks_no_other_sender(ends):
+    sender, receiver = ends
+    watches = SimpleQueue()
+
+    def send_much():
+        with Watched() as watched:
+            watches.put(watched)
+            return sender.send({"n": "x" * 1_000_000}, DEADLINE)
+
+    with in_thread(send_much) as waiting:
+        watched = watches.get()
+        eventually(lambda: watched.is_waiting)
+        assert sender.send({"n": "next"}) is False
+        seen = []
+        eventually(lambda: seen.extend(receiver.read()) or len(seen) == 2)
+        assert waiting.result() is True
 
 
 def test_the_backlog_is_bounded_and_drops_the_oldest(ends, monkeypatch):

@@ -219,8 +219,9 @@ class Supervisor:
         self, place: ChildPlace, child: ChildProcess, stall: Stall
     ) -> None:
         """Stop a stalled child, whose other jobs get the shutdown timeout, and start the next."""
-        assert child.name is not None
-        self._heartbeat.set_stalled(child.name, True)
+        # A child that stalls at once may not have got its name through the pipe.
+        if child.name is not None:
+            self._heartbeat.set_stalled(child.name, True)
         child.was_told, child.is_idle = True, False
         child.tell({"do": "stop", "why": "it has stalled"})
         kill_at = clock.now() + self._options.shutdown_timeout + GRACE
