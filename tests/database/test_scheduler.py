@@ -11,7 +11,7 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import scheduled
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
-from django_leasequeue.worker import database
+from django_leasequeue.worker import database, progress
 from django_leasequeue.worker.child import scheduler
 from django_leasequeue.worker.child.scheduler import Scheduler
 from django_leasequeue.worker.drain import DrainProgress
@@ -192,6 +192,23 @@ def test_each_schedule_has_the_time_of_a_verb_for_itself(ticker, monkeypatch):
     first, second = seen
     if connection.vendor != "sqlite":
         assert first[1] is not second[1]
+
+
+def test_receiver_that_holds_the_gil_is_no_stall(ticker, monkeypatch):
+    """The supervisor reads this flag once no Python code runs in a child."""
+    flag, seen = bytearray(1), []
+    monkeypatch.setattr(progress, "_project_code_flag", flag)
+    a_schedule(ago=STEP + HALF)
+
+    def note(**_):
+        seen.append(flag[0])
+
+    signals.before_schedule.connect(note)
+    try:
+        ticker.turn()
+    finally:
+        signals.before_schedule.disconnect(note)
+    assert seen == [1]
 
 
 def test_a_bad_schedule_is_looked_at_now_and_then(ticker):

@@ -22,6 +22,7 @@ from django_leasequeue.tasks import errors
 from django_leasequeue.tasks.errors import message_of
 from django_leasequeue.worker.database import DatabaseRetry, TimeLimit
 from django_leasequeue.worker.log import logger
+from django_leasequeue.worker.progress import ProjectCode
 from django_leasequeue.worker.run.connection_threads import keep_clients
 from django_leasequeue.worker.threads import BackgroundThread
 
@@ -197,7 +198,7 @@ class Scheduler(BackgroundThread):
             if self._stop.is_set():
                 break
             try:
-                with self._bounded:
+                with self._bounded, ProjectCode():
                     # In a copy of the context: receivers may set a language, and the like.
                     fired = copy_context().run(
                         scheduled.make_due_jobs, self._rows, self._jobs, one.pk
