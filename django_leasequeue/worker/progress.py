@@ -9,6 +9,7 @@ another thread hangs while holding a lock.
 """
 
 import asyncio
+import contextlib
 import threading
 from collections.abc import Sequence
 from contextvars import ContextVar
@@ -74,6 +75,32 @@ class Watched:
         return not self._tasks[0].done() and not any(
             getattr(task.get_coro(), "cr_running", False) for task in self._tasks
         )
+
+
+class WatchedEventLoop(Watched):
+    """The thread of the event loop, which only the project code of a running job may block.
+
+    A coroutine or callback that a finished task has left behind can block it too, and then no
+    `async def` job starts or ends.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__()
+        self._loop = loop
+        self._has_answered = True
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the loop has answered the last ping, or a job may block it. Pings it again."""
+        if self._has_answered:
+            self._has_answered = False
+            with contextlib.suppress(RuntimeError):  # closed since the caller found it
+                self._loop.call_soon_threadsafe(self._answer)
+            return True
+        return any(one.is_paused and one.thread is self.thread for one in all_watched())
+
+    def _answer(self) -> None:
+        self._has_answered = True
 
 
 class Paused:

@@ -192,6 +192,45 @@ def test_task_that_blocks_the_event_loop_stalls_no_other_job(detector):
     working.executor.close(DEADLINE, 0)
 
 
+def test_event_loop_that_a_finished_task_left_blocked_is_a_stall(detector, working):
+    block = Block()
+
+    async def function():
+        asyncio.get_running_loop().call_soon(block)
+
+    with job_of(function), block:
+        [job] = working.start_all()
+        block.wait()
+        assert "in __call__" in stall_of(detector, "leasequeue-async").stacks
+    assert working.word(job) == "succeeded"
+    assert_no_stall(detector)
+
+
+def test_task_that_stops_the_event_loop_stops_no_job(working):
+    async def function():
+        asyncio.get_running_loop().stop()
+        await asyncio.sleep(0)
+
+    with job_of(function):
+        [job] = working.start_all()
+        assert working.word(job) == "succeeded"
+
+
+def test_worker_stopped_receiver_gets_only_the_shutdown_timeout_too(detector):
+    worker = InProcess(options(drain=True, shutdown_timeout=100), DrainProgress())
+    block = Block()
+    signals.worker_stopped.connect(block)
+    try:
+        with with_worker_tasks(), in_thread(worker.run), block:
+            block.wait()
+            assert not stalled_after(detector, 100)
+            assert (
+                watchdog.describe(detector.tick(TIMEOUT)).threads == "leasequeue-loop"
+            )
+    finally:
+        signals.worker_stopped.disconnect(block)
+
+
 def test_lock_wait_gets_the_databases_time_limit_too(second_connection):
     job, ignored = JobFactory(), progress.all_watched()
 

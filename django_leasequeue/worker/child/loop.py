@@ -101,7 +101,11 @@ class Loop:
             if is_worker and worker_stopped.receivers:
                 # A receiver may flush an exporter, which needs the last spans and lines by then.
                 output.flush(_EXPORT)
-                send_about_worker(worker_stopped, self._worker, using)
+                # The receivers pause only the inner watch. Without the outer one, a child that
+                # is being replaced could keep its place for ever.
+                with Watched() as outer, Watched():
+                    outer.extra_seconds = self._options.shutdown_timeout
+                    send_about_worker(worker_stopped, self._worker, using)
         if left and conf.tracing:
             # The process will skip its exit handlers, in which the SDK exports its last spans.
             conf.tracer.flush(_EXPORT)

@@ -26,6 +26,7 @@ from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.log import log_about, logger
+from django_leasequeue.worker.progress import WatchedEventLoop
 from django_leasequeue.worker.run.connection_threads import (
     ConnectionThreads,
     QueueThreads,
@@ -253,6 +254,7 @@ class CoroutinePool:
         self.free = places
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
+        self._is_closed = False
         self._waiting: deque[Run] = deque()
         #: Where the runs use Django's connections.
         self.connection_threads = ConnectionThreads()
@@ -296,7 +298,10 @@ class CoroutinePool:
         assert self._loop is not None
         asyncio.set_event_loop(self._loop)
         try:
-            self._loop.run_forever()
+            with WatchedEventLoop(self._loop):
+                # A task may have stopped the loop, which other jobs need too.
+                while not self._is_closed:
+                    self._loop.run_forever()
         finally:
             connections.close_all()
             self.connection_threads.close()
@@ -309,6 +314,7 @@ class CoroutinePool:
             task.cancel()
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=seconds)
+        self._is_closed = True
         self._loop.stop()
 
 

@@ -89,7 +89,8 @@ class StallDetector:
             watched
             for watched, standstill in self._standstills.items()
             if standstill.seconds >= self._timeout + watched.extra_seconds
-            or standstill.database_seconds >= self._database_timeout
+            or standstill.database_seconds
+            >= self._database_timeout + watched.extra_seconds
         ]
 
 
