@@ -253,6 +253,26 @@ def test_lock_wait_gets_the_databases_time_limit_too(second_connection):
             second_connection.set_autocommit(True)
 
 
+def test_slow_database_calls_of_one_step_do_not_add_up(detector):
+    """Beside tasks that compute, each statement and each fetched row waits for the GIL."""
+    seconds = 0.6 * (TIMEOUT + watchdog._max_database_wait("default"))
+    first, second = Block(), Block()
+
+    def fetch_twice():
+        with progress.Watched():
+            for fetch in (first, second):
+                # Django's cursor calls the driver's fetchmany() in this way.
+                connections["default"].wrap_database_errors(fetch)()
+
+    with in_thread(fetch_twice), second:
+        with first:
+            first.wait()
+            assert not stalled_after(detector, seconds)
+        second.wait()
+        assert not detector.tick(seconds)
+        assert detector.tick(seconds)
+
+
 @pytest.mark.parametrize("hook", ["execute wrapper", "connection_created"])
 def test_hook_of_a_connection_is_no_database_wait(detector, hook):
     block = Block()

@@ -31,11 +31,19 @@ from django_leasequeue.worker.threads import BackgroundThread
 # Seconds by which a tick may be late and still count. Any later, and the other threads may have
 # been as short of the processor or the GIL.
 _MAX_DELAY = 0.1
-# One step may wait for several connections and statements, each of which has its own timeout.
-_DATABASE_TIMEOUTS_PER_STEP = 5
+# One call may try several hosts or locks, each with its own timeout.
+_DATABASE_TIMEOUTS_PER_CALL = 5
 # The default of sqlite3.connect(), in seconds.
 _SQLITE_TIMEOUT = 5.0
-_DATABASE_MODULES = ("django.db.backends.", "psycopg", "MySQLdb", "pymysql", "mysql.")
+# Rows are fetched through a wrapper of django.db.utils.
+_DATABASE_MODULES = (
+    "django.db.backends.",
+    "django.db.utils",
+    "psycopg",
+    "MySQLdb",
+    "pymysql",
+    "mysql.",
+)
 _MAX_FRAMES = 60
 _MAX_NAMES = 10
 # Seconds to wait for the watchdog's thread at the end.
@@ -49,11 +57,16 @@ def tick_interval(timeout: float) -> float:
 
 @dataclass(slots=True)
 class _Standstill:
-    """The seconds that a thread has spent on one step, inside and outside database calls."""
+    """The seconds of one step outside database calls, and the seconds of its latest call.
+
+    The calls don't add up: beside tasks that compute, each one waits for the GIL, and writing a
+    group of outcomes can take minutes.
+    """
 
     step: int
     seconds: float = 0.0
-    database_seconds: float = 0.0
+    call: FrameType | None = None
+    call_seconds: float = 0.0
 
 
 class StallDetector:
@@ -81,16 +94,17 @@ class StallDetector:
             self._standstills[watched] = standstill
             frames = frames or _current_frames()
             stack = _stack_of(watched.thread, frames)
-            if _is_in_database_call(stack):
-                standstill.database_seconds += seconds
+            if (call := _database_call(stack)) is not None:
+                if call is not standstill.call:
+                    standstill.call, standstill.call_seconds = call, 0.0
+                standstill.call_seconds += seconds
             elif not any(_module_of(frame) in ("bdb", "pdb") for frame in stack):
                 standstill.seconds += seconds
         return [
             watched
             for watched, standstill in self._standstills.items()
             if standstill.seconds >= self._timeout + watched.extra_seconds
-            or standstill.database_seconds
-            >= self._database_timeout + watched.extra_seconds
+            or standstill.call_seconds >= self._database_timeout + watched.extra_seconds
         ]
 
 
@@ -276,24 +290,28 @@ def _module_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
 
 
-def _is_in_database_call(stack: list[FrameType]) -> bool:
-    """Whether a thread is waiting for the database, rather than in a hook of the project."""
+def _database_call(stack: list[FrameType]) -> FrameType | None:
+    """Return the outermost frame of the database call that a thread is in.
+
+    Return None if there is none, or if the thread is in a hook of the project that it has called.
+    """
+    call = None
     if stack and _module_of(stack[0]).startswith("django_leasequeue.db."):
-        return True  # these modules call the driver's C code directly
+        call = stack[0]  # these modules call the driver's C code directly
     for frame in stack:
         module = _module_of(frame)
         is_wrapper = frame.f_code.co_name == "_execute_with_wrappers"
         if is_wrapper or module.startswith(("django.dispatch.", "logging")):
-            return False
+            break
         if module.startswith(_DATABASE_MODULES):
-            return True
-    return False
+            call = frame
+    return call
 
 
 def _max_database_wait(database: str) -> float:
-    """Return the seconds that one step may spend in database calls that work or time out."""
+    """Return the seconds that one database call may take to work or time out."""
     connection = connections[database]
     if connection.vendor == "sqlite":
         seconds = connection.settings_dict["OPTIONS"].get("timeout", _SQLITE_TIMEOUT)
-        return _DATABASE_TIMEOUTS_PER_STEP * max(seconds, _SQLITE_TIMEOUT)
-    return _DATABASE_TIMEOUTS_PER_STEP * longest_statement()
+        return _DATABASE_TIMEOUTS_PER_CALL * max(seconds, _SQLITE_TIMEOUT)
+    return _DATABASE_TIMEOUTS_PER_CALL * longest_statement()
