@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
+from queue import SimpleQueue
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -19,6 +20,7 @@ from django.db.models.expressions import RawSQL
 
 from django_leasequeue.db import session_reset
 from django_leasequeue.outcomes import Succeeded
+from django_leasequeue.worker.child.runs import CoroutinePool
 from django_leasequeue.worker.run import runner
 from django_leasequeue.worker.run.connection_threads import ConnectionThreads
 from tests.database.test_atomic import run as run_atomic
@@ -29,6 +31,7 @@ from tests.database.test_sessions import (
     new_process,  # noqa: F401
     write,
 )
+from tests.helpers import DEADLINE
 from tests.models import Effect
 from tests.task_runs import claimed, context_of, registered, run
 
@@ -232,6 +235,53 @@ def test_state_of_an_async_task():
     with registered(task):
         asyncio.run(run_two())
     assert seen[0] == seen[1]
+
+
+def in_default_executor(in_thread, call):
+    """Run `call()` from a worker's event loop until one thread has run it twice."""
+    used, done = [], SimpleQueue()
+
+    def note_and_call():
+        used.append(connections["default"])
+        call()
+
+    async def work(_):
+        # The executor may start another thread before the last one counts as idle.
+        while len(used) == len(set(used)):
+            await in_thread(note_and_call)
+
+    pool = CoroutinePool(1, work, lambda: done.put(None))
+    try:
+        pool.start([object()])
+        done.get(timeout=DEADLINE)
+    finally:
+        pool.close(DEADLINE)
+        for wrapper in used:
+            wrapper.inc_thread_sharing()
+            wrapper.close()
+    assert len(used) > len(set(used))
+
+
+@pytest.mark.parametrize(
+    "in_thread",
+    [asyncio.to_thread, lambda call: sync_to_async(call, thread_sensitive=False)()],
+    ids=["to_thread", "not thread sensitive"],
+)
+def test_state_in_the_default_executor(in_thread):
+    """All async tasks share its threads."""
+    seen = []
+
+    def read_and_change():
+        seen.append(fetch())
+        execute(SET_TENANT)
+
+    in_default_executor(in_thread, read_and_change)
+    assert seen == [fetch()] * len(seen)
+
+
+def test_a_transaction_left_open_in_the_default_executor_is_logged(caplog):
+    in_default_executor(asyncio.to_thread, lambda: execute("BEGIN"))
+    assert "left a transaction open on default" in caplog.text
 
 
 seen_by_middleware = []

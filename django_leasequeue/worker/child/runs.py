@@ -29,6 +29,7 @@ from django_leasequeue.worker.log import log_about, logger
 from django_leasequeue.worker.progress import WatchedEventLoop
 from django_leasequeue.worker.run.connection_threads import (
     ConnectionThreads,
+    DefaultExecutor,
     QueueThreads,
 )
 from django_leasequeue.worker.threads import essential_thread
@@ -266,6 +267,7 @@ class CoroutinePool:
             self.free -= len(runs)
         if self._loop is None:
             self._loop = asyncio.new_event_loop()
+            self._loop.set_default_executor(DefaultExecutor())
             self._thread = essential_thread(self._run_loop, name="leasequeue-async")
             self._thread.start()
         self._waiting.extend(runs)

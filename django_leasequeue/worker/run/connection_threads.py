@@ -23,6 +23,7 @@ from django.db import connections
 from django.utils.functional import SimpleLazyObject
 
 from django_leasequeue import clock
+from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.progress import Watched, current_runs
 from django_leasequeue.worker.run.connections import (
     JobConnections,
@@ -152,6 +153,33 @@ class ConnectionThreads:
             thread, _ = self._free.popleft()
             thread.submit(close_all)
             thread.shutdown(wait=False)
+
+
+class DefaultExecutor(ThreadPoolExecutor):
+    """The event loop's default executor, which gives each call its own database sessions.
+
+    It runs asyncio.to_thread() and sync_to_async(thread_sensitive=False) for all async tasks.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(thread_name_prefix="asyncio", initializer=keep_connections)
+
+    def submit(self, call: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
+        """Schedule the call, and the cleanup of its thread's connections."""
+        return super().submit(_call_in_own_sessions, partial(call, *args, **kwargs))
+
+
+def _call_in_own_sessions(call: Callable[[], Any]) -> Any:
+    with JobConnections() as own:
+        result = call()
+    if own.left_open:
+        logger.error(
+            "A call in the event loop's default executor left a transaction open on %s. "
+            "It was rolled back.",
+            ", ".join(own.left_open),
+            extra={"databases": own.left_open},
+        )
+    return result
 
 
 def _call_watched(function: Callable[[], object]) -> None:
