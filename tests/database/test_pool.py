@@ -9,6 +9,7 @@ import pytest
 from django.db import connection, connections
 
 from django_leasequeue import db
+from django_leasequeue.db import session_reset
 from django_leasequeue.models import Job
 from django_leasequeue.worker import database
 from django_leasequeue.worker.database import DatabaseReach, TimeLimit
@@ -157,6 +158,27 @@ def test_a_session_is_reset_before_it_returns_to_the_pool(pooled, closes, monkey
 
     run(task)
     assert alone(session_state) == before
+
+
+@pytest.mark.parametrize("can_reset", [True, False])
+def test_a_session_that_another_thread_returned_is_reset_for_a_job(
+    pooled, monkeypatch, can_reset
+):
+    """Such as a thread of an earlier task, or a request beside an in-process worker."""
+    monkeypatch.setattr(session_reset, "is_own_session", lambda *_: can_reset)
+
+    def set_tenant():
+        with connections["default"].cursor() as cursor:
+            cursor.execute("SET app.tenant = 7")
+        pid = session()
+        connections["default"].set_autocommit(False)
+        connections["default"].close()
+        return pid
+
+    used = run(lambda _: alone(set_tenant))
+    pid, *_, tenant = run(lambda _: session_state())
+    assert tenant is None
+    assert (pid == used) is can_reset
 
 
 def test_a_connection_closed_in_a_raw_transaction_is_replaced(pooled):

@@ -178,6 +178,8 @@ def _opened(connection: Any, **_: Any) -> None:
     """Take note of a new connection: the receiver of connection_created."""
     _known.add(connection)
     own_lease.watch(connection)
+    if pools.is_pooled(connection.connection):
+        pools.used.add(connection.connection)
     known = getattr(_thread, "connections", None)
     if known is None:
         return  # no job has run in this thread

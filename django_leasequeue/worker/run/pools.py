@@ -17,6 +17,8 @@ from django_leasequeue import clock
 
 # By the driver's connection, when a pool last handed it out.
 _handed_out_at: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
+#: The pools' connections that any thread has used since their last reset.
+used: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def check_pools(is_doubtful: Callable[[float], bool]) -> None:

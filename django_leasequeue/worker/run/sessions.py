@@ -162,7 +162,9 @@ class Sessions:
                     is_reset = self._try_reset(driver)
         finally:
             self._reset = None
-            if not is_reset:
+            if is_reset:
+                pools.used.discard(driver)
+            else:
                 pools.disconnect(driver)
 
     def _get_driver(self, params: dict[str, Any]) -> Any:
@@ -175,6 +177,32 @@ class Sessions:
                     return kept
             with contextlib.suppress(*self._errors):
                 kept.close()
+        driver = self._open_driver(params)
+        while self._attributes is not None and not self._ensure_clean(driver):
+            pools.discard_pooled(driver)
+            driver = self._open_driver(params)
+        return driver
+
+    def _ensure_clean(self, driver: Any) -> bool:
+        """Reset a pooled connection that was last used outside a job; return False on failure.
+
+        Requests and the threads that tasks start return theirs to the pool without a reset.
+        """
+        if not pools.is_pooled(driver) or driver not in pools.used:
+            return True
+        connection, is_reset = self._connection, False
+        # If a timeout interrupts the reset, the end of the job finds the driver here.
+        connection.connection = driver
+        with contextlib.suppress(*self._errors):
+            driver.autocommit = True
+            is_reset = self._reset is not None and self._reset.reset()
+        connection.connection, connection.errors_occurred = None, False
+        # For the backend to forget what it has cached about the session.
+        self._close()
+        return is_reset
+
+    def _open_driver(self, params: dict[str, Any]) -> Any:
+        """Open a connection, or take one from the pool."""
         connection = self._connection
         self._reset = None
         driver = self._open(params)
