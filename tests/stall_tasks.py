@@ -6,6 +6,7 @@ next statement removes the file and never returns.
 
 import ctypes
 import os
+import resource
 import threading
 from pathlib import Path
 
@@ -21,6 +22,14 @@ _libc = ctypes.PyDLL(None)
 @task
 def hold_gil(seconds):
     _libc.sleep(seconds)
+
+
+@task
+def use_up_descriptors(path):
+    """The first run leaves its process unable to open a file or a connection."""
+    if not os.path.exists(path):
+        Path(path).touch()
+        resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
 
 
 def hang_on_request(execute, sql, params, many, context):

@@ -8,6 +8,7 @@ Tasks' connections are the project's own and are left alone.
 
 import contextlib
 import logging
+import os
 import random
 import socket
 import threading
@@ -27,8 +28,10 @@ from django.db.backends.signals import connection_created
 from django.db.migrations.executor import MigrationExecutor
 
 from django_leasequeue import clock, db
+from django_leasequeue.conf import conf
 from django_leasequeue.jobs.queues import QueueSelection, shortest_lease
 from django_leasequeue.models import Job
+from django_leasequeue.worker import progress
 from django_leasequeue.worker.log import logger, plural
 from django_leasequeue.worker.run.connections import distrust_idle
 
@@ -281,6 +284,52 @@ class DatabaseRetry:
             str(error).strip(),
             extra={"database": self.database, "failures": self._failures},
         )
+
+
+class EssentialRetry(DatabaseRetry):
+    """The retries of claims and settles, which count as a stall if this process is the cause.
+
+    Waiting ends an outage of the database. Only a new process helps one that has run out of file
+    descriptors or memory, or in which a hook of the project raises for every statement.
+    """
+
+    def __init__(self, doing: str, database: str) -> None:
+        super().__init__(doing, database)
+        # For how long all tries have failed because of this process, and when the last one did.
+        self._failing_seconds = 0.0
+        self._failed_at: float | None = None
+
+    def failed(self, error: Exception) -> float:
+        connection: Any = connections[self.database]
+        if isinstance(error, Error | connection.Database.Error) and _can_open_file():
+            self._reset()
+        else:
+            now = clock.now()
+            if self._failed_at is not None:
+                # A longer gap is time in which the thread didn't try.
+                self._failing_seconds += min(now - self._failed_at, _LONGEST_PAUSE)
+            self._failed_at = now
+            if conf.stall_timeout and self._failing_seconds >= conf.stall_timeout:
+                progress.set_failing(True)
+        return super().failed(error)
+
+    def worked(self) -> None:
+        self._reset()
+        super().worked()
+
+    def _reset(self) -> None:
+        if self._failed_at is not None:
+            self._failing_seconds, self._failed_at = 0.0, None
+            progress.set_failing(False)
+
+
+def _can_open_file() -> bool:
+    """Return whether a file descriptor is free. Drivers report that none is as an outage."""
+    try:
+        os.close(os.open(os.devnull, os.O_RDONLY))
+    except OSError:
+        return False
+    return True
 
 
 # --- What must hold before a worker starts

@@ -39,6 +39,8 @@ class Watched:
         self.thread = threading.current_thread()
         self.steps = 0
         self.is_paused = False
+        # Whether the thread retries in vain: see database.EssentialRetry.
+        self.is_failing = False
         # Seconds that a step may take in addition to STALL_TIMEOUT.
         self.extra_seconds = 0.0
         self._ident = threading.get_ident()
@@ -161,6 +163,12 @@ def current_runs() -> Sequence[object]:
     """Return the runs that the current thread works for."""
     watched = _current.get()
     return () if watched is None else watched.runs
+
+
+def set_failing(is_failing: bool) -> None:
+    """Record whether the current thread counts as stalled although it takes steps."""
+    if (watched := _current.get()) is not None:
+        watched.is_failing = is_failing
 
 
 def share_project_code_flag(memory: mmap) -> None:

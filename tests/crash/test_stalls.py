@@ -89,6 +89,15 @@ def test_stalled_settler_loses_only_the_outcome_it_was_writing(
 
 
 @pytest.mark.slow
+def test_child_without_file_descriptors_is_replaced(worker, tmp_path):
+    job = stall_tasks.use_up_descriptors.dispatch(str(tmp_path / "used")).job
+    process = worker("--shutdown-timeout=1")
+    process.wait_for("has stalled: no progress in")
+    assert wait_for_status(job)["recoveries"] == 1
+    assert problems() == ["stalled"]
+
+
+@pytest.mark.slow
 def test_lost_outcome_counts_as_a_crash_if_the_new_settler_hangs_too(
     worker, stall, announcement
 ):

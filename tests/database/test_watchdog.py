@@ -9,14 +9,14 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-from django.db import connections, transaction
+from django.db import OperationalError, connections, transaction
 from django.db.backends.signals import connection_created
 
 from django_leasequeue import signals
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.monitoring import Limits, health
 from django_leasequeue.states import Status
-from django_leasequeue.worker import progress
+from django_leasequeue.worker import database, progress
 from django_leasequeue.worker.child import executor, watchdog
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
@@ -128,6 +128,34 @@ def test_hang_in_the_workers_code_is_a_stall(
         pause.resume()
         assert working.word(job) == "succeeded"
     assert_no_stall(detector)
+
+
+@pytest.mark.parametrize(
+    ("error", "has_descriptors", "is_stall"),
+    [
+        (OperationalError("connection refused"), True, False),
+        (OperationalError("unable to open database file"), False, True),
+        (MemoryError(), True, True),
+    ],
+)
+def test_retries_are_a_stall_if_the_process_is_the_cause(
+    detector, monkeypatch, settings, error, has_descriptors, is_stall
+):
+    settings.LEASEQUEUE = {"STALL_TIMEOUT": 10}
+    retry = database.EssentialRetry("claim jobs", "default")
+    monkeypatch.setattr(database, "_can_open_file", lambda: has_descriptors)
+
+    def fail_at(seconds):
+        monkeypatch.setattr(database, "clock", SimpleNamespace(now=lambda: seconds))
+        retry.failed(error)
+        return watched in detector.tick(0)
+
+    with progress.Watched() as watched, progress.Paused():
+        # The gap, as after a suspend, counts as no more than one pause between tries.
+        assert [fail_at(seconds) for seconds in (1, 1000, 1004)] == [False] * 3
+        assert fail_at(1008) == is_stall
+        retry.worked()
+        assert not fail_at(1012)
 
 
 def test_hang_in_the_step_store_is_a_stall(detector):

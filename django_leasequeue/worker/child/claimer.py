@@ -21,6 +21,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.worker.database import (
     DatabaseReach,
     DatabaseRetry,
+    EssentialRetry,
     TimeLimit,
     longest_statement,
 )
@@ -89,7 +90,7 @@ class Claimer:
         self._leases, self._wakeup, self._reach = leases, wakeup, reach
         self._selection = options.selection
         self._jobs = Job.objects.using(options.database)
-        self._outage = DatabaseRetry("claim jobs", options.database)
+        self._outage = EssentialRetry("claim jobs", options.database)
         self._bounded = TimeLimit(options.database)
         self._unanswered = UnansweredClaims(options.database, self._bounded, leases)
         self._free_slots = FreeSlotCheck()

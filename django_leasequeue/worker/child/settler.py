@@ -21,7 +21,7 @@ from django_leasequeue.jobs.settle import SettleResult, Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Outcome, RetryLater, Succeeded
 from django_leasequeue.worker.child.runs import Run
-from django_leasequeue.worker.database import DatabaseRetry, TimeLimit
+from django_leasequeue.worker.database import EssentialRetry, TimeLimit
 from django_leasequeue.worker.log import log_not_stored, log_refused
 from django_leasequeue.worker.progress import Paused, Watched
 from django_leasequeue.worker.run import callbacks
@@ -81,7 +81,7 @@ class Settler:
         self._jobs, self._settled = Job.objects.using(database), settled
         self._has_backlog = has_backlog
         self._bounded = TimeLimit(database)
-        self._outage = DatabaseRetry("store the outcomes of jobs", database)
+        self._outage = EssentialRetry("store the outcomes of jobs", database)
         self._inbox = inbox or SimpleQueue()
         self._waiting: list[Entry] = []
         self._deadline = float("inf")

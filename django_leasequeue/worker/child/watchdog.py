@@ -83,8 +83,11 @@ class StallDetector:
     def tick(self, seconds: float) -> list[Watched]:
         """Count `seconds` against each thread without progress; return the stalled ones."""
         before, self._standstills = self._standstills, {}
-        frames = None
+        frames, failing = None, []
         for watched in progress.all_watched() - self._ignored:
+            if watched.is_failing:
+                failing.append(watched)
+                continue
             if watched.is_waiting:
                 continue
             standstill = before.get(watched)
@@ -100,7 +103,7 @@ class StallDetector:
                 standstill.call_seconds += seconds
             elif not any(_module_of(frame) in ("bdb", "pdb") for frame in stack):
                 standstill.seconds += seconds
-        return [
+        return failing + [
             watched
             for watched, standstill in self._standstills.items()
             if standstill.seconds >= self._timeout + watched.extra_seconds
