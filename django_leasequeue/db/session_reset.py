@@ -132,13 +132,8 @@ class _PostgreSQLReset(SessionReset):
         self.connection.isolation_level = self._isolation_level
 
     def _reset_server(self) -> bool:
-        if not self._is_direct():
-            # A pooler may send the reset to the session of another client. A project that both
-            # declares a transaction pooler and reuses connections can't rely on session state.
-            settings = self.connection.settings_dict
-            is_reused = settings["CONN_MAX_AGE"] != 0 or self._pool is not None
-            return is_reused and bool(settings.get("DISABLE_SERVER_SIDE_CURSORS"))
-        if not self._discard():
+        # A pooler may send the reset to the session of another client.
+        if not self._is_direct() or not self._discard():
             return False
         if self._pool is not None:
             # Django sets the role only when the pool opens a connection.

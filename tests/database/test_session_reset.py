@@ -467,14 +467,15 @@ def test_the_reset_is_one_round_trip_through_django_s_cursor():
 
 
 @postgresql
-@pytest.mark.parametrize(
-    ("max_age", "is_declared", "reused"),
-    [(0, True, False), (None, False, False), (None, True, True)],
-)
-def test_a_pooler_s_sessions_are_never_reset(
-    options, monkeypatch, max_age, is_declared, reused
+@pytest.mark.parametrize("max_age", [0, None])
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_a_connection_to_a_pooler_is_closed_instead_of_reset(
+    options, monkeypatch, max_age, is_declared
 ):
-    """The session that gets the reset may be another client's."""
+    """In transaction mode a reset may reach another client's session.
+
+    In session mode the next job would get this session. No setting proves which mode is in use.
+    """
     monkeypatch.setattr(session_reset, "is_own_session", lambda *_: False)
     connections.settings["default"] |= {
         "CONN_MAX_AGE": max_age,
@@ -484,8 +485,8 @@ def test_a_pooler_s_sessions_are_never_reset(
     first, second = drivers_of(
         lambda: execute(SET_TENANT), lambda: seen.append(fetch())
     )
-    assert (first is second) is reused
-    assert seen == [[["7" if reused else None]]]
+    assert first is not second
+    assert seen == [[[None]]]
 
 
 # --- MySQL and MariaDB
