@@ -138,7 +138,7 @@ def test_a_dispatch_that_does_not_commit(monkeypatch):
 def test_a_wait_that_ends_is_told(monkeypatch):
     monkeypatch.setattr(change_module, "RERUN_FOR", 0.0)
     job = JobFactory()
-    write = f"{connection.ops.quote_name('leasequeue_job')} SET"
+    write = f"UPDATE {connection.ops.quote_name('leasequeue_job')}"
     with failing(lock_wait, match=write, times=99) as refused:
         assert change(job, queue="mail") == {"busy": {job.pk}}
     assert refused and row(job)["queue"] == "default"

@@ -128,14 +128,13 @@ def test_an_error_in_an_earlier_callback_is_no_failed_commit(retention, settings
     assert ended.outcome is context.committed
 
 
-def test_the_lease_counts_again_after_a_failed_commit(monkeypatch):
+def test_the_lease_counts_again_after_a_failed_commit():
     def refuse():
         raise IntegrityError("a deferred constraint")
 
-    ended, context = run_atomic(
-        lambda: monkeypatch.setattr(connection, "_commit", refuse)
-    )
-    monkeypatch.undo()
+    # The worker restores the connection's attributes after the job.
+    ended, context = run_atomic(lambda: setattr(connection, "_commit", refuse))
+    assert connection._commit is not refuse
     context.lose("as the test asked")
     assert (ended.settled, context.lease_lost) == (None, True)
 

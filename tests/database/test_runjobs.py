@@ -132,6 +132,7 @@ def test_options_that_make_no_sense_are_refused(arguments, message):
     assert caught.value.returncode == (2 if "--job=1" in arguments else 1)
 
 
+@every_database
 def test_each_exclude_counts_and_a_misspelt_one_is_logged(drain_here, caplog):
     jobs = [JobFactory(queue=name) for name in ("video", "mail")]
     drain_here(
