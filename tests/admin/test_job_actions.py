@@ -396,7 +396,7 @@ def test_the_database_refuses(admin_client, caplog):
     """What was done is told and logged, and what is left, too."""
     jobs = JobFactory.create_batch(3)
     html = asked(admin_client, "cancel", *jobs)
-    write = f"{connection.ops.quote_name('leasequeue_job')} SET"
+    write = f"UPDATE {connection.ops.quote_name('leasequeue_job')}"
     with (
         pytest.MonkeyPatch.context() as patch,
         failing(OperationalError("as the test asked"), times=99, match=write),

@@ -42,6 +42,8 @@ from tests.scratch_database import scratch_database
 from tests.workers import SETTINGS, gate, options, statuses, with_worker_tasks
 
 pytestmark = pytest.mark.django_db(transaction=True)
+# System checks look at both.
+every_database = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
 
 @pytest.fixture(autouse=True)
@@ -164,10 +166,6 @@ def test_a_wrong_setting_is_told_by_its_name(settings, key):
     option = f"--{key.lower().replace('_', '-')}=0"
     with pytest.raises(CommandError, match=f"--{key.lower()[:5]}.* must be at least 1"):
         call_command("runjobs", option)
-
-
-# System checks look at both.
-every_database = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
 
 @every_database
