@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError
-from django.db import Error, InterfaceError, OperationalError, connections, router
+from django.db import Error, InterfaceError, OperationalError, connections
 
 from django_leasequeue.conf import conf
 from django_leasequeue.db.transactions import is_as_configured
@@ -32,6 +32,7 @@ from django_leasequeue.management.arguments import (
     LastWins,
     StrictCommand,
     add_database,
+    database_of,
 )
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
@@ -396,7 +397,7 @@ def worker_options(arguments: dict[str, Any]) -> WorkerOptions:
                 "--max-memory needs /proc, which this system does not have. Use --max-jobs "
                 "instead."
             )
-    database = arguments["database"] or router.db_for_write(Job)
+    database = database_of(arguments)
     if database not in connections:
         raise CommandError(
             f"There is no database {database!r}. DATABASES has {', '.join(connections)}."
@@ -424,7 +425,11 @@ def worker_options(arguments: dict[str, Any]) -> WorkerOptions:
 
 def _refuse_child_options(arguments: dict[str, Any]) -> None:
     """Raise CommandError for an option that needs child processes."""
-    names = [name for name in ("reload", "max_jobs", "max_memory") if arguments[name]]
+    names = [
+        other
+        for name, other, _ in _CONTRADICTIONS
+        if name == "in_process" and arguments[other]
+    ]
     if (arguments["processes"] or 1) > 1:
         names.append("processes")
     if names:
