@@ -15,7 +15,7 @@ from django.utils.translation import ngettext
 
 # A lease runs out while a laptop sleeps, but time.monotonic() stops then on Linux and macOS.
 # CLOCK_BOOTTIME keeps running on Linux. macOS lacks that clock, and its CLOCK_MONOTONIC_RAW keeps
-# running. Windows has neither, and needs neither.
+# running. On Windows, time.monotonic() itself keeps running.
 _CLOCK_ID = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC_RAW", None))
 
 

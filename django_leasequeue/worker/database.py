@@ -287,10 +287,10 @@ class DatabaseRetry:
 
 
 class EssentialRetry(DatabaseRetry):
-    """The retries of claims and settles, which count as a stall if this process is the cause.
+    """Retries claims or settles, and reports a stall if this process causes the failures.
 
-    Waiting ends an outage of the database. Only a new process helps one that has run out of file
-    descriptors or memory, or in which a hook of the project raises for every statement.
+    A database outage ends by itself. But a process must be replaced if it has run out of file
+    descriptors or memory, or if a hook of the project raises for every statement.
     """
 
     def __init__(self, doing: str, database: str) -> None:
@@ -324,7 +324,7 @@ class EssentialRetry(DatabaseRetry):
 
 
 def _can_open_file() -> bool:
-    """Return whether a file descriptor is free. Drivers report that none is as an outage."""
+    """Return whether a file descriptor is free. Without one, drivers raise connection errors."""
     try:
         os.close(os.open(os.devnull, os.O_RDONLY))
     except OSError:

@@ -39,7 +39,7 @@ class Watched:
         self.thread = threading.current_thread()
         self.steps = 0
         self.is_paused = False
-        # Whether the thread retries in vain: see database.EssentialRetry.
+        # Whether the thread's retries count as a stall: see database.EssentialRetry.
         self.is_failing = False
         # Seconds that a step may take in addition to STALL_TIMEOUT.
         self.extra_seconds = 0.0

@@ -143,7 +143,7 @@ STOPPING = tuple(
 def handled(
     handle: Callable[[signal.Signals], None], waking: int | None = None
 ) -> Iterator[Callable[[], None]]:
-    """Call `handle` for SIGTERM, SIGINT and SIGHUP; restore the former handlers at the end.
+    """Call `handle` for each signal in STOPPING; restore the former handlers at the end.
 
     Yields a function that sets the handlers again, for after the import of modules that may
     have set their own.

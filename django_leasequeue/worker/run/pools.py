@@ -15,17 +15,17 @@ from django.db import connections
 
 from django_leasequeue import clock
 
-# By the driver's connection, when a pool last handed it out.
+# Maps each driver's connection to the time of its last checkout.
 _handed_out_at: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
 #: The pools' connections that any thread has used since their last reset.
 used: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def check_pools(is_doubtful: Callable[[float], bool]) -> None:
-    """From now on, have pools test a connection that is doubtful before a task gets it.
+    """Make pools that open after this call test a connection that may be dead at checkout.
 
-    `is_doubtful(since)`: of one that was last handed out then. By an empty statement,
-    as CONN_HEALTH_CHECKS does for each. Covers pools that are opened after this call.
+    `is_doubtful(since)` says whether to test a connection that was last checked out at `since`.
+    The test is an empty statement, as with CONN_HEALTH_CHECKS.
     """
     for alias, entry in connections.settings.items():
         pool = entry["OPTIONS"].get("pool")
@@ -33,7 +33,7 @@ def check_pools(is_doubtful: Callable[[float], bool]) -> None:
         if not is_postgres or entry["CONN_HEALTH_CHECKS"]:
             continue
         if django.VERSION < (6, 1):
-            # Which refuses a check in the pool's options: there each connection is tested.
+            # These versions refuse `check` in the pool's options, so test every connection.
             entry["CONN_HEALTH_CHECKS"] = True
             continue
         options = pool if isinstance(pool, dict) else {}
@@ -43,7 +43,7 @@ def check_pools(is_doubtful: Callable[[float], bool]) -> None:
 
 def _check(is_doubtful: Callable[[float], bool], driver: Any) -> None:
     if is_doubtful(_handed_out_at.get(driver, 0)):
-        # Here, since it comes with a pool alone.
+        # Imported here, since psycopg_pool is an optional dependency.
         from psycopg_pool import ConnectionPool
 
         ConnectionPool.check_connection(driver)

@@ -82,7 +82,7 @@ class ChildPlace:
 
     @property
     def may_retire(self) -> bool:
-        """Whether its child claims no more, and there is room for a successor beside it."""
+        """Whether the child has stopped claiming, and the place has room for a successor."""
         # Solo jobs must not overlap.
         if self.child is None or not self.child.is_retiring or self.is_solo:
             return False

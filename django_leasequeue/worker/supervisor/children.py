@@ -60,7 +60,7 @@ class ChildProcess:
         # Whether it has run a job to its end; whether it claims no more; and whether another
         # child has its place already.
         self.has_finished = self.is_retiring = self.was_replaced = False
-        # Whether it retires because one of its runs has timed out.
+        # Whether the child retires because one of its runs has timed out.
         self.retires_after_timeout = False
         # When to kill it, by `clock.now()`; and whether that was done.
         self.kill_at: float | None = None
@@ -102,7 +102,7 @@ class ChildProcess:
 
     @property
     def has_worked(self) -> bool:
-        """Whether it has called a job."""
+        """Whether the child has started a job."""
         return self.has_finished or any(job_id for _, job_id in self.ran())
 
     def ran(self) -> set[tuple[UUID, int]]:

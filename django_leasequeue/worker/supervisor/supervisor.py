@@ -230,7 +230,7 @@ class Supervisor:
         log_stall(child.name, stall, remedy, child_pid=child.pid)
         if place.child is not child:
             return
-        # A drain gives up if its children keep stalling before they call a job.
+        # A drain gives up if its children keep stalling before they start a job.
         place.lost(child, child.has_worked)
         # Solo jobs must not overlap, and the share of --stop-after is not known yet.
         if not (self.stop.asked or place.is_solo or place.share is not None):
@@ -445,7 +445,7 @@ class Supervisor:
                 self._retire(place, child)
             case {"do": "leaving"}:
                 child.is_leaving = True
-                # It waits for its log handlers for up to the shutdown timeout.
+                # The child waits for its log handlers for up to the shutdown timeout.
                 seconds = max(_LEAVING, self._options.shutdown_timeout + GRACE)
                 child.kill_at = clock.now() + seconds
 
