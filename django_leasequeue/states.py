@@ -1,5 +1,7 @@
 """The statuses of a job, and the changes between them that exist."""
 
+from enum import IntEnum
+
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
@@ -19,22 +21,45 @@ class Status(models.TextChoices):
     CANCELLED = "cancelled", _("Cancelled")
 
 
-# Values of the column `blocked`, which says what a pending job waits for; 0 is nothing.
-# A free slot of its concurrency key.
-AWAITS_SLOT = 1
-# The end of the group that its `after_group` names.
-AWAITS_GROUP = 2
-# The jobs that its `after` names.
-AWAITS_JOBS = 3
-# Nothing. A limited job, which has a rate or several concurrency keys, has this instead of 0 in
-# every status: workers of release 0.1.0 don't know these limits, and claim only jobs with 0.
-LIMITED = 4
-# Its turn in the line of one of its limits.
-AWAITS_TURN = 5
-# As AWAITS_GROUP, for a limited job. Workers of release 0.1.0 would turn AWAITS_GROUP into 0.
-LIMITED_AWAITS_GROUP = 6
-GROUP_WAITS = (AWAITS_GROUP, LIMITED_AWAITS_GROUP)
-BLOCKED_VALUES = range(LIMITED_AWAITS_GROUP + 1)
+class Blocked(IntEnum):
+    """The values of the column `blocked`: what a pending job waits for, apart from its time.
+
+    A limited job (one with a rate or several concurrency keys) has values of its own for "not
+    blocked" and "awaits a group". They hide it from workers of release 0.1.0, which would ignore
+    its limits: these claim any job with NO, and change AWAITS_GROUP to NO.
+    """
+
+    # The job is not blocked.
+    NO = 0
+    # It waits for a free slot of its concurrency key.
+    AWAITS_SLOT = 1
+    # It waits for the end of the group that its `after_group` names.
+    AWAITS_GROUP = 2
+    # It waits for the jobs that its `after` names.
+    AWAITS_JOBS = 3
+    # A limited job is not blocked. It has this value instead of NO in every status.
+    NO_BUT_LIMITED = 4
+    # A limited job waits for its turn in the waiting line of one of its limits.
+    AWAITS_TURN = 5
+    # A limited job waits for the end of a group.
+    LIMITED_AWAITS_GROUP = 6
+
+
+NOT_BLOCKED = (Blocked.NO, Blocked.NO_BUT_LIMITED)
+GROUP_WAITS = (Blocked.AWAITS_GROUP, Blocked.LIMITED_AWAITS_GROUP)
+# The job waits for no group and no predecessor, so at most for a concurrency or rate limit.
+NO_DEPENDENCY_WAIT = (
+    Blocked.NO,
+    Blocked.AWAITS_SLOT,
+    Blocked.NO_BUT_LIMITED,
+    Blocked.AWAITS_TURN,
+)
+
+
+def sql_list(values: tuple[Blocked, ...]) -> str:
+    """Return values of `blocked` as the contents of an IN list in SQL."""
+    return ", ".join(map(str, values))
+
 
 FINAL = frozenset({Status.SUCCEEDED, Status.FAILED, Status.CANCELLED})
 

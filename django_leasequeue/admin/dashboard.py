@@ -45,7 +45,7 @@ from django_leasequeue.monitoring import (
     overview,
 )
 from django_leasequeue.monitoring.runs import OTHER, RunStats, task_times
-from django_leasequeue.states import LIMITED, Status
+from django_leasequeue.states import NOT_BLOCKED, Status
 from django_leasequeue.tasks.cron import CRON
 
 logger = logging.getLogger("django_leasequeue.admin")
@@ -282,7 +282,10 @@ def _queue(one: QueueFigures, links: Links) -> dict[str, Any]:
         "oldest": display.EMPTY if one.oldest_ready is None else span(one.oldest_ready),
         "waiting": _counted(one, "waiting"),
         "waiting_url": links.list(
-            Job, **query, status__exact=Status.PENDING, blocked__in=f"0,{LIMITED}"
+            Job,
+            **query,
+            status__exact=Status.PENDING,
+            blocked__in=",".join(map(str, NOT_BLOCKED)),
         ),
         "ready_url": "" if one.paused else links.list(Job, **query, state="ready"),
         "blocked_url": links.list(Job, **query, state="blocked"),

@@ -24,7 +24,7 @@ from django_leasequeue.db.bounded_reads import distinct
 from django_leasequeue.jobs.search import State, in_state
 from django_leasequeue.models import GroupWait, Job, Schedule
 from django_leasequeue.parsing import parse_time
-from django_leasequeue.states import AWAITS_TURN, FINAL, LIMITED, Status
+from django_leasequeue.states import FINAL, Blocked, Status
 from django_leasequeue.tasks import registry
 
 # Names that a filter offers.
@@ -397,7 +397,9 @@ def _pending(jobs: QuerySet[Job], wanted: Wanted) -> Iterator[Indexed]:
     of_any = of_any_task and wanted.queue is None
     of_state = jobs if wanted.state is None else jobs.filter(in_state(wanted.state))
     limited = of_state.filter(
-        status=Status.PENDING, limits__isnull=False, blocked__in=(LIMITED, AWAITS_TURN)
+        status=Status.PENDING,
+        limits__isnull=False,
+        blocked__in=(Blocked.NO_BUT_LIMITED, Blocked.AWAITS_TURN),
     )
     # MySQL has limited jobs in the claim index; the others have an index of them.
     with db.force_index(jobs, "leasequeue_claim"):

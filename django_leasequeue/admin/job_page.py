@@ -32,14 +32,7 @@ from django_leasequeue.jobs import dependencies
 from django_leasequeue.jobs.causes import in_short, last_error
 from django_leasequeue.jobs.search import State, state_of
 from django_leasequeue.models import GroupWait, Job, Queue, Step, Worker
-from django_leasequeue.states import (
-    AWAITS_JOBS,
-    AWAITS_SLOT,
-    AWAITS_TURN,
-    FINAL,
-    GROUP_WAITS,
-    Status,
-)
+from django_leasequeue.states import FINAL, GROUP_WAITS, Blocked, Status
 from django_leasequeue.tasks import job_spec
 
 # What the template has a place for; anything else is shown as JSON, since other programs may have
@@ -119,7 +112,7 @@ def details(job: JobRow) -> str:
             lines.append(("cancelled", _("cancel requested")))
     elif _is_retrying(job):
         lines.append(("failed", display.visible(job.last_error, LONGEST_WORDS)))
-    elif job.status == Status.PENDING and job.blocked == AWAITS_SLOT:
+    elif job.status == Status.PENDING and job.blocked == Blocked.AWAITS_SLOT:
         key = display.short(job.concurrency_key or EMPTY)
         lines.append(("detail", format_html("{} {}", _("concurrency key"), key)))
     if job.status == Status.PENDING and job.queue_is_paused:
@@ -176,13 +169,13 @@ def _waiting(job: JobRow, now: datetime) -> Any:
     title = _("due %(at)s") % {"at": local_time(due)}
     if due > now:
         text = _("due in %(span)s") % {"span": _between(now, due)}
-    elif job.blocked == AWAITS_SLOT:
+    elif job.blocked == Blocked.AWAITS_SLOT:
         text = _("waits for a slot, due for %(span)s") % {"span": _between(due, now)}
-    elif job.blocked == AWAITS_JOBS:
+    elif job.blocked == Blocked.AWAITS_JOBS:
         text = _("waits for other jobs, due for %(span)s") % {
             "span": _between(due, now)
         }
-    elif job.blocked == AWAITS_TURN:
+    elif job.blocked == Blocked.AWAITS_TURN:
         text = _("waits for a limit, due for %(span)s") % {"span": _between(due, now)}
     elif job.blocked in GROUP_WAITS:
         text = _("waits for a group, due for %(span)s") % {"span": _between(due, now)}

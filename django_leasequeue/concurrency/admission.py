@@ -8,11 +8,11 @@ from typing import Any
 from django.db.models import Case, Q, QuerySet, TextField, Value, When
 
 from django_leasequeue import db
+from django_leasequeue.claim_order import CLAIM_ORDER, claim_sort_key
 from django_leasequeue.concurrency import Limit, line_id, read_limits
 from django_leasequeue.concurrency.lines import Lines, report_freed
 from django_leasequeue.concurrency.slots import (
     INDEX,
-    ORDER,
     PENDING,
     Holder,
     as_far_as_possible,
@@ -25,7 +25,7 @@ from django_leasequeue.concurrency.slots import (
     wake_for_free_slots,
 )
 from django_leasequeue.fields import JSONTextField, read_json
-from django_leasequeue.states import AWAITS_SLOT
+from django_leasequeue.states import Blocked
 
 
 class MissingSlots(Exception):
@@ -224,7 +224,7 @@ class Admission:
                 if job.concurrency_key is not None
             }
             marked = db.with_ids(self._rows, [job.id for job in waiting], **PENDING)
-            marked.update(blocked=AWAITS_SLOT)
+            marked.update(blocked=Blocked.AWAITS_SLOT)
         return admitted, bool(waiting or woken)
 
     def wake_if_freed(self) -> None:
@@ -283,15 +283,15 @@ class Admission:
         slots, woken = self._locked[key.key], False
         while slots.waited_for and not slots.is_full_for(job, key.limit):
             heads = self._rows.filter(
-                blocked=AWAITS_SLOT,
+                blocked=Blocked.AWAITS_SLOT,
                 concurrency_key=key.key,
                 queue=job.queue,
                 run_at__lte=db.DatabaseNow(),
-            ).order_by(*ORDER)
+            ).order_by(*CLAIM_ORDER)
             with db.force_index(self._rows, INDEX):
                 place = heads.values_list("priority", db.SortableTime("run_at"), "pk")
                 head = place.first()
-            if head is None or (-head[0], *head[1:]) >= job.place:
+            if head is None or claim_sort_key(*head) >= job.sort_key:
                 break
             if not wake(self._rows, [head[2]]):
                 break  # its row is locked, and a claim does not wait for that

@@ -25,12 +25,13 @@ from django.db import transaction
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
+from django_leasequeue.claim_order import claim_sort_key
 from django_leasequeue.concurrency import Limit, read_limits, slots
 from django_leasequeue.concurrency.slots import RERUN_FOR, lines_of
 from django_leasequeue.concurrency.window import SECOND, Window, to_datetime, to_micros
 from django_leasequeue.dedup import LARGEST
 from django_leasequeue.fields import NOW
-from django_leasequeue.states import AWAITS_TURN, LIMITED, Status
+from django_leasequeue.states import Blocked, Status
 
 # Jobs of one line and queue that are awake at a time. Each start wakes the next.
 FRONT = 100
@@ -215,7 +216,7 @@ class Lines:
         self._places.bulk_create(self._joined, batch_size=FRONT)
         if self._waiting:
             waiting = db.with_ids(self._rows, self._waiting, status=Status.PENDING)
-            waiting.update(blocked=AWAITS_TURN)
+            waiting.update(blocked=Blocked.AWAITS_TURN)
         for line in self._locked.values():
             # A run that has just freed a slot may have found the line of its key locked.
             may_have_room = line.has_jobs and line.window is None
@@ -273,7 +274,10 @@ class Lines:
     ) -> tuple[set[int], set[int]]:
         """Return which jobs of these places are not awake, and whose places are out of date."""
         by_job = {place.job: place for place in places}
-        waiting = {"status": Status.PENDING, "blocked__in": [LIMITED, AWAITS_TURN]}
+        waiting = {
+            "status": Status.PENDING,
+            "blocked__in": [Blocked.NO_BUT_LIMITED, Blocked.AWAITS_TURN],
+        }
         found = db.with_ids(self._rows, by_job, **waiting).order_by()
         expired = Q(started_at__isnull=True, expires_at__lte=db.DatabaseNow())
         asleep, outdated = set(), set(by_job)
@@ -283,7 +287,7 @@ class Lines:
             "pk", "blocked", "queue", "priority", "due", "limits", "expired", named=True
         ):
             place = by_job[job.pk]
-            if job.blocked == AWAITS_TURN:
+            if job.blocked == Blocked.AWAITS_TURN:
                 asleep.add(job.pk)
             if (
                 job.queue == queue
@@ -355,9 +359,9 @@ class Lines:
     def _order(self, priority: int, run_at: Any, pk: int) -> tuple[int, int, int]:
         """Return a job's order in a line. `run_at`: as db.SortableTime reads it."""
         if isinstance(run_at, float):
-            return -priority, round(run_at * SECOND), pk
+            return claim_sort_key(priority, round(run_at * SECOND), pk)
         connection = transaction.get_connection(self._rows.db)
-        return -priority, to_micros(db.read_time(run_at, connection)), pk
+        return claim_sort_key(priority, to_micros(db.read_time(run_at, connection)), pk)
 
 
 def _wake(rows: QuerySet[Any], ids: set[int]) -> set[int]:
@@ -366,13 +370,13 @@ def _wake(rows: QuerySet[Any], ids: set[int]) -> set[int]:
     def wake_unlocked(found: QuerySet[Any]) -> list[int]:
         free = db.lock_available(found.values_list("pk", flat=True))
         db.with_ids(rows, free, status=Status.PENDING).update(
-            blocked=LIMITED, unblocked_at=db.DatabaseNow()
+            blocked=Blocked.NO_BUT_LIMITED, unblocked_at=db.DatabaseNow()
         )
         return free
 
     if not ids:
         return set()
-    asleep = db.with_ids(rows, ids, blocked=AWAITS_TURN).order_by("pk")
+    asleep = db.with_ids(rows, ids, blocked=Blocked.AWAITS_TURN).order_by("pk")
     return set().union(*db.apart_if_refused(asleep, wake_unlocked))
 
 

@@ -20,8 +20,9 @@ from django.db.models.expressions import Combinable
 from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
+from django_leasequeue.claim_order import CLAIM_ORDER
 from django_leasequeue.concurrency import line_id
-from django_leasequeue.states import AWAITS_SLOT, Status
+from django_leasequeue.states import Blocked, Status
 
 # Seconds for which a write is repeated through passing trouble; wake_forgotten() comes soon.
 RERUN_FOR = 5.0
@@ -34,8 +35,7 @@ KEYS = 500
 # How often to try for a row that a claim has locked, and the pause in seconds.
 _TIMES, _PAUSE = 5, 0.003
 _LIMIT = Coalesce("concurrency_limit", Value(1))
-# The jobs of a key and queue in the order of their claims, and of the index.
-ORDER = ("-priority", "run_at", "id")
+# The jobs that wait for a slot, by key and queue in claim order.
 INDEX = "leasequeue_awaits_slot"
 # Only pending jobs are marked to wait or woken: a condition of each write.
 PENDING = {"status": Status.PENDING}
@@ -117,8 +117,8 @@ def first_waiting(
 
     In the order of the index. All its columns are named, or MySQL would sort.
     """
-    waiting = rows.filter(blocked=AWAITS_SLOT, concurrency_key=OuterRef("key"))
-    ordered = waiting.order_by("blocked", "concurrency_key", "queue", *ORDER)
+    waiting = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key=OuterRef("key"))
+    ordered = waiting.order_by("blocked", "concurrency_key", "queue", *CLAIM_ORDER)
     return Subquery((ordered.reverse() if last else ordered).values_list(column)[:1])
 
 
@@ -269,18 +269,18 @@ def make_lines_due(rows: QuerySet[Any], keys: Iterable[str]) -> None:
 
 
 def _wake_in_each_queue(rows: QuerySet[Any], key: str, count: int) -> None:
-    waiting = rows.filter(blocked=AWAITS_SLOT, concurrency_key=key)
+    waiting = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key=key)
     for queue, _ in _next_of_queues(rows, key):
-        here = waiting.filter(queue=queue).order_by(*ORDER)
+        here = waiting.filter(queue=queue).order_by(*CLAIM_ORDER)
         db.apart_if_refused(here, partial(_wake_unlocked, rows, INDEX), count)
 
 
 def _next_of_queues(rows: QuerySet[Any], key: str) -> Iterator[tuple[str, int]]:
     """Yield each queue in which jobs wait for a slot of the key, and the limit of its first job."""
-    waiting = rows.filter(blocked=AWAITS_SLOT, concurrency_key=key)
+    waiting = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key=key)
     queue = ""
     while True:
-        beyond = waiting.filter(queue__gt=queue).order_by("queue", *ORDER)
+        beyond = waiting.filter(queue__gt=queue).order_by("queue", *CLAIM_ORDER)
         with db.force_index(rows, INDEX):
             found = beyond.values_list("queue", _LIMIT).first()
         if found is None:
@@ -291,7 +291,7 @@ def _next_of_queues(rows: QuerySet[Any], key: str) -> Iterator[tuple[str, int]]:
 
 def wake(rows: QuerySet[Any], ids: list[int]) -> set[int]:
     """Wake these waiting jobs; return those whose rows were not locked."""
-    mine = db.with_ids(rows, ids, blocked=AWAITS_SLOT).order_by("pk")
+    mine = db.with_ids(rows, ids, blocked=Blocked.AWAITS_SLOT).order_by("pk")
     parts = db.apart_if_refused(mine, partial(_wake_unlocked, rows, "PRIMARY"))
     return set().union(*parts)
 
@@ -301,7 +301,7 @@ def _wake_unlocked(rows: QuerySet[Any], through: str, found: QuerySet[Any]) -> s
     free = set(db.lock_available(found.values_list("pk", flat=True), through))
     if free:
         db.with_ids(rows, free, **PENDING).update(
-            blocked=0, unblocked_at=db.DatabaseNow()
+            blocked=Blocked.NO, unblocked_at=db.DatabaseNow()
         )
     return free
 
@@ -343,8 +343,8 @@ def _without_slots(
     that is "". Reads the first few hundred waiting jobs, and as many from a random key on, so
     that repeated looks reach all.
     """
-    waiting = rows.filter(blocked=AWAITS_SLOT).order_by(
-        "concurrency_key", "queue", *ORDER
+    waiting = rows.filter(blocked=Blocked.AWAITS_SLOT).order_by(
+        "concurrency_key", "queue", *CLAIM_ORDER
     )
     found: set[str] = set()
     for start in (after, random.choice([after, *known])):

@@ -14,7 +14,7 @@ from django.db import connections
 
 from django_leasequeue import clock
 from django_leasequeue.db.prepared import is_own_session
-from django_leasequeue.states import LIMITED, Status
+from django_leasequeue.states import NOT_BLOCKED, Status, sql_list
 
 # Seconds for which a file that was written to is asked: what was written may be committed
 # later, and the time of a second write may be that of the first.
@@ -148,7 +148,7 @@ CREATE OR REPLACE TRIGGER {_INSERTED} AFTER INSERT ON {{table}}
 FOR EACH STATEMENT EXECUTE FUNCTION leasequeue_notify();
 CREATE OR REPLACE TRIGGER {_UPDATED} AFTER UPDATE OF status, run_at, blocked ON {{table}}
 FOR EACH ROW WHEN (
-    NEW.status = '{Status.PENDING.value}' AND NEW.blocked IN (0, {LIMITED})
+    NEW.status = '{Status.PENDING.value}' AND NEW.blocked IN ({sql_list(NOT_BLOCKED)})
     AND (OLD.status <> NEW.status OR OLD.blocked <> NEW.blocked OR NEW.run_at < OLD.run_at)
 ) EXECUTE FUNCTION leasequeue_notify()
 """

@@ -33,6 +33,7 @@ from django.db import DatabaseError, Error, OperationalError, transaction
 from django.db.models import Model, QuerySet
 
 from django_leasequeue import clock
+from django_leasequeue.claim_order import claim_sort_key
 from django_leasequeue.db import mysql, postgresql, sqlite
 from django_leasequeue.db.errors import is_lock_wait, is_transient
 from django_leasequeue.db.inserts import loaded
@@ -40,7 +41,7 @@ from django_leasequeue.db.locks import write_transaction
 from django_leasequeue.db.prepared import fetch
 from django_leasequeue.db.timestamps import read_time, stored_time
 from django_leasequeue.db.transactions import is_read_committed
-from django_leasequeue.states import LIMITED
+from django_leasequeue.states import Blocked
 
 # The table of models.Queue, which this floor can't import.
 QUEUES = "leasequeue_queue"
@@ -112,9 +113,9 @@ class ClaimedRow(NamedTuple):
     claimed_at: datetime
 
     @property
-    def place(self) -> tuple[Any, ...]:
-        """Its place among the jobs of its queue: smaller ones are to run first."""
-        return -self.priority, self.run_at, self.id
+    def sort_key(self) -> tuple[int, Any, int]:
+        """The job's position in the claim order of its queue."""
+        return claim_sort_key(self.priority, self.run_at, self.id)
 
 
 # (the rows found, how many are wanted) -> (those to start, whether another read is worth it)
@@ -244,7 +245,7 @@ def lanes_and_lines(
     heads = fetch(connection, *_bind(rows, _text(name, rows), values))
     [(blocked, line_due_in)] = [row[1:3] for row in heads if row[0] is None]
     # Jobs that wait in lines have a larger value, so they cost no second statement.
-    if blocked is not None and blocked <= LIMITED:
+    if blocked is not None and blocked <= Blocked.NO_BUT_LIMITED:
         heads = fetch(connection, *_bind(rows, _text(f"ALL_{name}", rows), values))
     found = [
         Lane(
@@ -252,7 +253,7 @@ def lanes_and_lines(
             priority,
             float(due),
             bool(solo),
-            bool(keyed) or blocked == 0,
+            bool(keyed) or blocked == Blocked.NO,
             any(limited),
         )
         for queue, priority, due, solo, keyed, *limited in heads

@@ -32,7 +32,7 @@ from django_leasequeue.jobs import changes, take_over
 from django_leasequeue.jobs.actions import RERUN_FOR, batches
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.jobs.take_over import Answer, Fate
-from django_leasequeue.states import Status
+from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.errors import message_of
 from django_leasequeue.tasks.job_spec import (
@@ -397,7 +397,7 @@ def _write(rows: QuerySet[Any], found: list[tuple[Any, dict[str, Any]]]) -> None
     keys = Counter(
         job.concurrency_key
         for job, new in found
-        if not job.blocked and ("queue" in new or _gives_up_slot(job, new))
+        if job.blocked == Blocked.NO and ("queue" in new or _gives_up_slot(job, new))
     )
     del keys[None]
     slots.freed_on_commit(rows, keys)

@@ -37,15 +37,7 @@ from django_leasequeue.outcomes import (
     Snoozed,
     Succeeded,
 )
-from django_leasequeue.states import (
-    AWAITS_GROUP,
-    AWAITS_SLOT,
-    AWAITS_TURN,
-    GROUP_WAITS,
-    LIMITED,
-    LIMITED_AWAITS_GROUP,
-    Status,
-)
+from django_leasequeue.states import GROUP_WAITS, NO_DEPENDENCY_WAIT, Blocked, Status
 from django_leasequeue.tasks import job_spec
 
 WORKERS_LOST = "django_leasequeue.exceptions.WorkersLost"
@@ -350,8 +342,8 @@ def cancelled() -> dict[str, Any]:
 def unblocked() -> Case:
     """Return the column `blocked` of a job that waits for nothing."""
     return Case(
-        When(limits__isnull=True, then=Value(0)),
-        default=Value(LIMITED),
+        When(limits__isnull=True, then=Value(Blocked.NO)),
+        default=Value(Blocked.NO_BUT_LIMITED),
         output_field=SmallIntegerField(),
     )
 
@@ -361,10 +353,10 @@ def without_limit_wait(limits: Any) -> Case:
 
     `limits`: that column, as the same update leaves it.
     """
-    free = 0 if limits is None else LIMITED
-    for_group = AWAITS_GROUP if limits is None else LIMITED_AWAITS_GROUP
+    free = Blocked.NO if limits is None else Blocked.NO_BUT_LIMITED
+    for_group = Blocked.AWAITS_GROUP if limits is None else Blocked.LIMITED_AWAITS_GROUP
     return Case(
-        When(blocked__in=[0, AWAITS_SLOT, LIMITED, AWAITS_TURN], then=Value(free)),
+        When(blocked__in=NO_DEPENDENCY_WAIT, then=Value(free)),
         When(blocked__in=GROUP_WAITS, then=Value(for_group)),
         default=F("blocked"),
         output_field=SmallIntegerField(),

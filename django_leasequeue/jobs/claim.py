@@ -48,6 +48,7 @@ from django.db import Error, transaction
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import clock, db
+from django_leasequeue.claim_order import LANE_ORDER
 from django_leasequeue.concurrency import concurrency_keys, lines, slots
 from django_leasequeue.concurrency.admission import Admission, MissingSlots
 from django_leasequeue.conf import conf
@@ -56,7 +57,7 @@ from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.changes import log_changes, release_columns, rows_to_release
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.queues import QueueSelection
-from django_leasequeue.states import LIMITED, Status
+from django_leasequeue.states import Blocked, Status
 
 # Seconds for which a claim is repeated through passing trouble; the worker's loop asks again
 # anyway.
@@ -271,13 +272,13 @@ def _due(
     """Return the ids of a lane's due jobs, in order."""
     lane = {name: target[name] for name in ("suspect", "queue", "priority")}
     lane |= (
-        {"blocked": LIMITED, "limits__isnull": False}
+        {"blocked": Blocked.NO_BUT_LIMITED, "limits__isnull": False}
         if target["limited"]
-        else {"blocked": 0}
+        else {"blocked": Blocked.NO}
     )
     due = rows.filter(status=Status.PENDING, run_at__lte=db.DatabaseNow(), **lane)
     due = db.but_for(due, unwritable) if unwritable else due
-    return due.order_by("run_at", "id").values_list("pk", flat=True)
+    return due.order_by(*LANE_ORDER).values_list("pk", flat=True)
 
 
 def claim_job(
@@ -366,7 +367,7 @@ def _jobs(
         if row.limits is not None:
             job.limits = read_json(row.limits)
         # Limited jobs first: they were claimed for places that are free now.
-        claimed.append((row.limits is None, rank, row.place, job))
+        claimed.append((row.limits is None, rank, row.sort_key, job))
     claimed.sort(key=itemgetter(0, 1, 2))
     return [job for *_, job in claimed]
 

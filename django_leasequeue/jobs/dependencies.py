@@ -21,7 +21,7 @@ from django_leasequeue.exceptions import JobGone, UnknownTask
 from django_leasequeue.jobs import members
 from django_leasequeue.jobs.actions import RERUN_FOR, ROWS, batches
 from django_leasequeue.jobs.identity import identity_of
-from django_leasequeue.states import AWAITS_JOBS, FINAL, Status
+from django_leasequeue.states import FINAL, Blocked, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import Place, PreparedJob
 
@@ -169,7 +169,7 @@ def is_predecessor(rows: QuerySet[Any]) -> IsNull:
 def wait_again(rows: QuerySet[Any], followers: set[int]) -> None:
     """Block these followers, in the transaction that retries them by hand."""
     if followers:
-        db.with_ids(rows, followers).update(blocked=AWAITS_JOBS)
+        db.with_ids(rows, followers).update(blocked=Blocked.AWAITS_JOBS)
         _store_waits(rows, followers)
 
 

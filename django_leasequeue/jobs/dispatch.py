@@ -41,7 +41,7 @@ from django_leasequeue.jobs.insert import (
 from django_leasequeue.jobs.supersede import supersede
 from django_leasequeue.loggers import PackageLogger
 from django_leasequeue.signals import job_dispatched
-from django_leasequeue.states import AWAITS_JOBS
+from django_leasequeue.states import Blocked
 from django_leasequeue.tasks.job_spec import Place, PreparedJob, Series
 
 # Seconds that a dispatch may take to be decided. A lost race is decided within milliseconds;
@@ -552,7 +552,7 @@ def _run(jobs: list[Any], using: str) -> None:
         job = left.popleft()
         ended = None if run_now is None else run_now(job.pk, using)
         # A follower may have been run or cancelled since its dispatch.
-        if ended is None and job.blocked != AWAITS_JOBS:
+        if ended is None and job.blocked != Blocked.AWAITS_JOBS:
             continue
         try:
             job.refresh_from_db(using=using)
@@ -561,4 +561,8 @@ def _run(jobs: list[Any], using: str) -> None:
         if ended is not None:
             rows = QuerySet[Any](type(job), using=using)
             ids = dependencies.followers_of(rows, job.pk, job.group)
-            left += db.with_ids(rows, ids).exclude(blocked=AWAITS_JOBS).order_by("pk")
+            left += (
+                db.with_ids(rows, ids)
+                .exclude(blocked=Blocked.AWAITS_JOBS)
+                .order_by("pk")
+            )

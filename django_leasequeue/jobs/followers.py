@@ -22,7 +22,7 @@ from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import changes, dependencies, members
 from django_leasequeue.jobs.actions import batches
 from django_leasequeue.jobs.dependencies import FOLLOWERS, REMOVED, UNFINISHED
-from django_leasequeue.states import AWAITS_JOBS, Status
+from django_leasequeue.states import Blocked, Status
 
 # Jobs in one statement or transaction.
 ROWS = 500
@@ -235,7 +235,8 @@ def _decide(rows: QuerySet[Any], ids: list[int]) -> tuple[set[int], set[int], se
     columns = ("pk", "blocked", "claims")
     jobs = list(db.with_ids(rows, waiting).order_by().values_list(*columns))
     progress = progress_of(
-        rows, {pk: claims for pk, blocked, claims in jobs if blocked == AWAITS_JOBS}
+        rows,
+        {pk: claims for pk, blocked, claims in jobs if blocked == Blocked.AWAITS_JOBS},
     )
     # With jobs that were cancelled or deleted as they waited: only their GroupWait is left.
     over = waiting - {
@@ -294,7 +295,9 @@ def _end_waits(
     columns = followers.order_by("pk").values_list("pk", "blocked", "claims", NOW)
     locked = db.lock_available(columns)
     waiting = {
-        pk: claims for pk, blocked, claims, _ in locked if blocked == AWAITS_JOBS
+        pk: claims
+        for pk, blocked, claims, _ in locked
+        if blocked == Blocked.AWAITS_JOBS
     }
     progress = progress_of(rows, waiting)
     ready = {pk for pk, one in progress.items() if not one.left and not one.must_cancel}
@@ -303,7 +306,7 @@ def _end_waits(
         # A link is cancelled only together with its predecessor.
         if pk in waiting and predecessor in facts:
             facts[pk] = {**facts[predecessor], "predecessor": predecessor}
-    guard = {"status": Status.PENDING, "blocked": AWAITS_JOBS}
+    guard = {"status": Status.PENDING, "blocked": Blocked.AWAITS_JOBS}
     if ready:
         event = changes.event(changes.UNBLOCKED, locked[0][-1])
         db.with_ids(rows, ready, **guard).update(

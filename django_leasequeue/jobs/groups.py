@@ -25,7 +25,7 @@ from django_leasequeue.jobs import dependencies, followers
 from django_leasequeue.jobs.changes import unblocked
 from django_leasequeue.jobs.dependencies import FOLLOWERS, UNFINISHED, waits
 from django_leasequeue.jobs.followers import Backlog
-from django_leasequeue.states import FINAL, GROUP_WAITS, LIMITED_AWAITS_GROUP, Status
+from django_leasequeue.states import FINAL, GROUP_WAITS, Blocked, Status
 from django_leasequeue.tasks.job_spec import LONGEST_GROUP
 
 # Groups in one look; the next look goes on from there.
@@ -192,7 +192,7 @@ def start_left_behind(rows: QuerySet[Any]) -> None:
     left = rows.filter(
         status=Status.PENDING,
         limits__isnull=False,
-        blocked=LIMITED_AWAITS_GROUP,
+        blocked=Blocked.LIMITED_AWAITS_GROUP,
         group_wait__isnull=True,
     ).order_by()
     while ids := list(left.values_list("pk", flat=True)[:ROWS]):

@@ -16,12 +16,7 @@ from django.db.models import F, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.jobs import expiry
-from django_leasequeue.states import (
-    AWAITS_GROUP,
-    AWAITS_JOBS,
-    LIMITED,
-    LIMITED_AWAITS_GROUP,
-)
+from django_leasequeue.states import Blocked
 from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.job_spec import PreparedJob, Series
 
@@ -222,13 +217,15 @@ def _columns(nonce: int, wanted: PreparedJob) -> dict[str, Any]:
             columns["dedup_ttl"] = dedup.window
             columns["dedup_until"] = _now(dedup.window)
     if values["limits"]:
-        columns["blocked"] = LIMITED
+        columns["blocked"] = Blocked.NO_BUT_LIMITED.value
     if wanted.made_by is not None:
         columns |= wanted.made_by
     if wanted.after_group is not None:
-        columns["blocked"] = LIMITED_AWAITS_GROUP if values["limits"] else AWAITS_GROUP
+        columns["blocked"] = (
+            Blocked.LIMITED_AWAITS_GROUP if values["limits"] else Blocked.AWAITS_GROUP
+        ).value
     if wanted.follows is not None:
-        columns["blocked"] = AWAITS_JOBS
+        columns["blocked"] = Blocked.AWAITS_JOBS.value
     if wanted.dispatched_by is not None:
         columns["dispatched_by"] = wanted.dispatched_by
     if wanted.timeout is not None:

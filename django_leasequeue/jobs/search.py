@@ -11,7 +11,7 @@ from django.db.models import Q, QuerySet, TextChoices
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
-from django_leasequeue.states import BLOCKED_VALUES, LIMITED, Status
+from django_leasequeue.states import NOT_BLOCKED, Blocked, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.redaction import arguments
 
@@ -21,7 +21,6 @@ NAMES = ("task", "group", "dedup_id", "released_dedup_id")
 # or two where each job has tens of kilobytes.
 STEP = 2_000
 _ARGUMENT = re.compile(r"(?:kw)?args\.([^\s:]+):\s*(.+)", re.DOTALL)
-_UNBLOCKED = (0, LIMITED)
 
 
 class State(TextChoices):
@@ -39,7 +38,7 @@ class State(TextChoices):
 
 def state_of(blocked: int, attempts: int, run_at: datetime, now: datetime) -> State:
     """Return the state of a pending job with these columns."""
-    if blocked not in _UNBLOCKED:
+    if blocked not in NOT_BLOCKED:
         return State.BLOCKED
     if run_at <= now:
         return State.READY
@@ -51,9 +50,9 @@ def in_state(state: str) -> Q:
     pending = Q(status=Status.PENDING)
     if state == State.BLOCKED:
         return pending & Q(
-            blocked__in=[n for n in BLOCKED_VALUES if n not in _UNBLOCKED]
+            blocked__in=[value for value in Blocked if value not in NOT_BLOCKED]
         )
-    free = pending & Q(blocked__in=_UNBLOCKED)
+    free = pending & Q(blocked__in=NOT_BLOCKED)
     if state == State.READY:
         return free & Q(run_at__lte=db.DatabaseNow())
     attempts = Q(attempts__gt=0) if state == State.RETRYING else Q(attempts=0)

@@ -19,7 +19,7 @@ from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import changes, deferred
 from django_leasequeue.jobs.actions import RERUN_FOR, ROWS, batches
 from django_leasequeue.jobs.dependencies import UNFINISHED
-from django_leasequeue.states import BLOCKED_VALUES, Status
+from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks.job_spec import PreparedJob
 
 # Seconds to poll for a locked job after the commit. A claim, a renewal or a settle is over long
@@ -61,7 +61,7 @@ def _older_jobs(rows: QuerySet[Any], newest: Newest) -> dict[int, str]:
     for start in range(0, len(keys), ROWS // 2):
         of_keys = rows.filter(concurrency_key__in=keys[start : start + ROWS // 2])
         of_keys = of_keys.order_by().values_list("pk", "concurrency_key", "status")
-        pending = of_keys.filter(status=Status.PENDING, blocked__in=BLOCKED_VALUES)
+        pending = of_keys.filter(status=Status.PENDING, blocked__in=list(Blocked))
         running = of_keys.filter(status=Status.RUNNING)
         # One statement, so that a job is found even as it moves from one status to the other.
         with db.force_index(rows, "leasequeue_keyed"):

@@ -12,6 +12,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_leasequeue import db
+from django_leasequeue.claim_order import earlier_in_lane
 from django_leasequeue.clock import local_time, span
 from django_leasequeue.concurrency import lines, read_limits, slots
 from django_leasequeue.jobs import changes, followers
@@ -26,15 +27,7 @@ from django_leasequeue.jobs.causes import (
     read_view,
 )
 from django_leasequeue.jobs.dependencies import REMOVED
-from django_leasequeue.states import (
-    AWAITS_JOBS,
-    AWAITS_SLOT,
-    AWAITS_TURN,
-    FINAL,
-    GROUP_WAITS,
-    LIMITED,
-    Status,
-)
+from django_leasequeue.states import FINAL, GROUP_WAITS, Blocked, Status
 from django_leasequeue.tasks import registry
 
 # Jobs ahead of a job that are counted; where there are more, the answer says only that.
@@ -202,7 +195,7 @@ def _paused(view: JobView) -> list[Cause]:
 
 def _awaits_slot(view: JobView) -> list[Cause]:
     """Return that it waits for a slot of its concurrency key, and which jobs have them, if so."""
-    if view.row["blocked"] != AWAITS_SLOT:
+    if view.row["blocked"] != Blocked.AWAITS_SLOT:
         return []
     key, limit = view.row["concurrency_key"], view.row["concurrency_limit"] or 1
     return [_no_slot(key, limit, slots.holders(view.rows, key))]
@@ -235,7 +228,7 @@ def _no_slot(key: str, limit: int, jobs: list[int]) -> Cause:
 
 def _awaits_limits(view: JobView) -> list[Cause]:
     """Return each limit of a limited job that allows no start now, or that others come first."""
-    if view.row["blocked"] not in (LIMITED, AWAITS_TURN):
+    if view.row["blocked"] not in (Blocked.NO_BUT_LIMITED, Blocked.AWAITS_TURN):
         return []
     limits, found = read_limits(view.row["limits"]), []
     for rate, opens in lines.used_up_rates(view.rows, limits).items():
@@ -252,7 +245,7 @@ def _awaits_limits(view: JobView) -> list[Cause]:
     for key, limit, per in limits:
         if per is None and len(jobs := slots.holders(view.rows, key)) >= limit:
             found.append(_no_slot(key, limit, jobs))
-    if not found and view.row["blocked"] == AWAITS_TURN:
+    if not found and view.row["blocked"] == Blocked.AWAITS_TURN:
         sentence = _(
             "Its limits allow a start now. It waits for a worker, or for jobs before it in line."
         )
@@ -292,7 +285,7 @@ def _awaits_group(view: JobView) -> list[Cause]:
 def _awaits_jobs(view: JobView) -> list[Cause]:
     """Return that it waits for the jobs that it follows, and how many are left, if so."""
     row = view.row
-    if row["blocked"] != AWAITS_JOBS:
+    if row["blocked"] != Blocked.AWAITS_JOBS:
         return []
     [found] = followers.progress_of(view.rows, {row["id"]: row["claims"]}).values()
     failed = found.failure and found.failure[0]
@@ -377,9 +370,11 @@ def count_ahead(view: JobView) -> int:
     priority, and the earlier jobs of the job's own lane. Three more if limited jobs are due.
     """
     lanes = db.lanes(view.rows, [view.row["queue"]])
-    count = _count_ahead(view, lanes, Q(blocked=0))
+    count = _count_ahead(view, lanes, Q(blocked=Blocked.NO))
     if any(lane.limited for lane in lanes):
-        count += _count_ahead(view, lanes, Q(blocked=LIMITED, limits__isnull=False))
+        count += _count_ahead(
+            view, lanes, Q(blocked=Blocked.NO_BUT_LIMITED, limits__isnull=False)
+        )
     return min(count, MOST_AHEAD + 1)
 
 
@@ -399,9 +394,8 @@ def _count_ahead(view: JobView, lanes: list[db.Lane], kind: Q) -> int:
         )
     if count > MOST_AHEAD:
         return count
-    earlier = Q(run_at__lt=row["run_at"]) | Q(run_at=row["run_at"], pk__lt=row["id"])
-    mine = Q(priority=row["priority"], run_at__lte=row["run_at"])
-    return count + _count_waiting(view, kind & mine & earlier)
+    earlier = earlier_in_lane(row["run_at"], row["id"])
+    return count + _count_waiting(view, kind & Q(priority=row["priority"]) & earlier)
 
 
 def _count_waiting(view: JobView, condition: Q) -> int:

@@ -40,7 +40,7 @@ from django_leasequeue.monitoring import (
     workers,
 )
 from django_leasequeue.monitoring.trends import failures_between
-from django_leasequeue.states import AWAITS_SLOT, FINAL, Status
+from django_leasequeue.states import FINAL, Blocked, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.log import plural
 
@@ -182,7 +182,7 @@ def _waits(console: Console, pending: list[dict[str, Any]]) -> dict[int, str]:
     notes = {}
     for row in pending:
         note = row["state"]
-        if row["blocked"] == AWAITS_SLOT:
+        if row["blocked"] == Blocked.AWAITS_SLOT:
             note += f" by key {row['concurrency_key']}"
         notes[row["id"]] = f"{note}, queue paused" if row["queue"] in paused else note
     return notes

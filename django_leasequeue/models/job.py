@@ -14,6 +14,7 @@ from django.db.models import Q
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import history
+from django_leasequeue.claim_order import CLAIM_ORDER, LANE_ORDER
 from django_leasequeue.clock import Duration
 from django_leasequeue.concurrency import LONGEST_KEY
 from django_leasequeue.db import PartialIndex, PartialUnique
@@ -30,7 +31,7 @@ from django_leasequeue.jobs.changes import LONGEST_STEP
 from django_leasequeue.jobs.identity import identity_of, same_job
 from django_leasequeue.jobs.wait import result_of, timeout_error, wait_for
 from django_leasequeue.managers import JobManager, JobQuerySet, alters_data
-from django_leasequeue.states import AWAITS_SLOT, FINAL, GROUP_WAITS, Status
+from django_leasequeue.states import FINAL, GROUP_WAITS, Blocked, Status
 from django_leasequeue.tasks.job_spec import LONGEST_GROUP, LONGEST_ORIGIN
 from django_leasequeue.tasks.options import LONGEST_NAME
 
@@ -93,7 +94,7 @@ class Job(models.Model):
     # partial index only if the query words its condition alike, and Django's wording for a
     # boolean changed between 6.0 and 6.1.
     # Limited jobs have values of their own: see states.LIMITED.
-    blocked = models.SmallIntegerField(_("blocked"), default=0)
+    blocked = models.SmallIntegerField(_("blocked"), default=Blocked.NO.value)
     # The schedule that made it, and the tick it was made for.
     schedule = ExactCharField(_("schedule"), max_length=255, null=True)
     tick = UTCDateTimeField(_("tick"), null=True)
@@ -219,8 +220,8 @@ class Job(models.Model):
             # A claim reads one queue and priority from its head, see db.lanes.
             PartialIndex(
                 name="leasequeue_claim",
-                where={"status": Status.PENDING.value, "blocked": 0},
-                fields=["suspect", "queue", "priority", "run_at", "id"],
+                where={"status": Status.PENDING.value, "blocked": Blocked.NO.value},
+                fields=["suspect", "queue", "priority", *LANE_ORDER],
             ),
             # Leases that are past, oldest first.
             PartialIndex(
@@ -245,8 +246,8 @@ class Job(models.Model):
             # MySQL the column is 0 in all others, so that claims and settles leave it alone.
             PartialIndex(
                 name="leasequeue_awaits_slot",
-                where={"blocked": AWAITS_SLOT},
-                fields=["concurrency_key", "queue", "-priority", "run_at", "id"],
+                where={"blocked": Blocked.AWAITS_SLOT.value},
+                fields=["concurrency_key", "queue", *CLAIM_ORDER],
             ),
             # Jobs with a key that are not finished: whether any may be claimed, and which a
             # dispatch supersedes. On MySQL finished ones are among them, for the same reason.
@@ -263,7 +264,7 @@ class Job(models.Model):
             PartialIndex(
                 name="leasequeue_limited",
                 where={"status": Status.PENDING.value, "limits__isnull": False},
-                fields=["blocked", "suspect", "queue", "priority", "run_at", "id"],
+                fields=["blocked", "suspect", "queue", "priority", *LANE_ORDER],
             ),
             # Finished jobs that share a rule of retention, oldest first: see jobs/remove.py.
             # Where the database can leave other jobs out, settle writes an entry once; where it

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from django.db.models import Case, F, OuterRef, Q, QuerySet, Subquery, When
 
 from django_leasequeue import db
+from django_leasequeue.claim_order import CLAIM_ORDER, LANE_ORDER
 from django_leasequeue.dedup import as_names
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import scheduled
@@ -21,14 +22,7 @@ from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.models.job import GroupWait
 from django_leasequeue.models.worker import LIVE_FOR, worker_state
 from django_leasequeue.monitoring.trends import AsDict, Failures, look_at_failures
-from django_leasequeue.states import (
-    AWAITS_JOBS,
-    AWAITS_SLOT,
-    AWAITS_TURN,
-    GROUP_WAITS,
-    LIMITED,
-    Status,
-)
+from django_leasequeue.states import GROUP_WAITS, Blocked, Status
 
 # Queues with waiting jobs that are counted.
 MOST_QUEUES = 100
@@ -328,21 +322,21 @@ def _running(rows: QuerySet[Any]) -> list[Any]:
 
 def _blocked(rows: QuerySet[Any]) -> tuple[Counter[str], set[str]]:
     """Return the number of blocked jobs by queue, and the queues that have jobs in lines."""
-    order = ("concurrency_key", "queue", "-priority", "run_at", "id")
+    order = ("concurrency_key", "queue", *CLAIM_ORDER)
     # The key's bound lets SQLite see a range in the index.
-    for_slots = rows.filter(blocked=AWAITS_SLOT, concurrency_key__gt="")
+    for_slots = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key__gt="")
     for_slots = for_slots.order_by(*order)
     with db.force_index(rows, "leasequeue_awaits_slot"):
         found = Counter(for_slots.values_list("queue", flat=True)[: MOST_COUNTED + 1])
     limited = rows.filter(
-        status=Status.PENDING, limits__isnull=False, blocked=AWAITS_TURN
+        status=Status.PENDING, limits__isnull=False, blocked=Blocked.AWAITS_TURN
     ).order_by("blocked")
     with db.force_index(rows, "leasequeue_claim"):
         in_lines = list(limited.values_list("queue", flat=True)[: MOST_COUNTED + 1])
     found.update(in_lines)
     # No join: SQLite would go through the jobs and look for the wait of each.
     waiting = rows.filter(
-        pk=OuterRef("job_id"), blocked__in=[*GROUP_WAITS, AWAITS_JOBS]
+        pk=OuterRef("job_id"), blocked__in=[*GROUP_WAITS, Blocked.AWAITS_JOBS]
     )
     waits: QuerySet[GroupWait] = QuerySet(GroupWait, using=rows.db)
     for_groups = waits.annotate(queue=Subquery(waiting.values("queue")))
@@ -354,7 +348,7 @@ def _blocked(rows: QuerySet[Any]) -> tuple[Counter[str], set[str]]:
 
 def _in_queue(name: str, solo: bool, limited: bool) -> dict[str, Any]:
     where = {"suspect": int(solo), "queue": name}
-    return {"blocked": LIMITED, **where} if limited else where
+    return {"blocked": Blocked.NO_BUT_LIMITED, **where} if limited else where
 
 
 def _due_in_lanes(lanes: list[db.Lane]) -> list[dict[str, Any]]:
@@ -405,7 +399,7 @@ def _longest_waits(
     for limited, index in _INDEXES.items():
         own = [lane for lane in lanes if lane.limited == limited]
         times = db.earliest_times(
-            rows, index, _due_in_lanes(own), most, ("run_at", "id"), ready_since
+            rows, index, _due_in_lanes(own), most, LANE_ORDER, ready_since
         )
         for lane, since in zip(own, times, strict=True):
             # None if workers have emptied the lane meanwhile.

@@ -15,19 +15,13 @@ from typing import Any
 from django.db.models import OuterRef, Q, QuerySet, Subquery
 
 from django_leasequeue import db
+from django_leasequeue.claim_order import CLAIM_ORDER
 from django_leasequeue.concurrency import Limit, limits_of, lines, slots
 from django_leasequeue.concurrency.window import Window, to_micros
 from django_leasequeue.jobs import dependencies
 from django_leasequeue.jobs.dependencies import UNFINISHED
 from django_leasequeue.models import Job, Queue, Worker
-from django_leasequeue.states import (
-    AWAITS_JOBS,
-    AWAITS_SLOT,
-    AWAITS_TURN,
-    GROUP_WAITS,
-    LIMITED,
-    Status,
-)
+from django_leasequeue.states import GROUP_WAITS, Blocked, Status
 
 # Rows that one query reads of an index, and such queries for each index.
 PAGE_SIZE, MAX_PAGES = 250, 4
@@ -85,8 +79,8 @@ def _unrecovered(rows: QuerySet[Any], cutoff: datetime) -> list[Any]:
 
 def _sample(rows: QuerySet[Any]) -> set[int]:
     """Return the ids of the first jobs that wait for each key, line and group, and some others."""
-    for_slots = rows.filter(blocked=AWAITS_SLOT)
-    for_slots = for_slots.order_by("concurrency_key", "queue", *slots.ORDER)
+    for_slots = rows.filter(blocked=Blocked.AWAITS_SLOT)
+    for_slots = for_slots.order_by("concurrency_key", "queue", *CLAIM_ORDER)
     with db.force_index(rows, slots.INDEX):
         ids = _first_of_each(for_slots, "concurrency_key", "pk", "")
     places = slots.table_of(rows, "WaitingJob").order_by("line", *lines.ORDER)
@@ -98,7 +92,7 @@ def _sample(rows: QuerySet[Any]) -> set[int]:
     # newest and, as retention removes the others, ends up among the oldest.
     for order in ("pk", "-pk"):
         end = rows.filter(pk__gt=0).order_by(order).values_list("pk", "blocked")
-        ids.update(pk for pk, blocked in end[:TABLE_END_SIZE] if blocked)
+        ids.update(pk for pk, blocked in end[:TABLE_END_SIZE] if blocked != Blocked.NO)
     return ids
 
 
@@ -128,7 +122,9 @@ def _is_due(at: Any) -> Q:
 
 def _blocked_since(rows: QuerySet[Any], ids: Iterable[int], cutoff: datetime) -> Any:
     """Return those of these jobs that have been due, but hidden from claims, since the cutoff."""
-    is_ready = Q(blocked=0) | Q(blocked=LIMITED, limits__isnull=False)
+    is_ready = Q(blocked=Blocked.NO) | Q(
+        blocked=Blocked.NO_BUT_LIMITED, limits__isnull=False
+    )
     is_recent = Q(created_at__gt=cutoff) | Q(unblocked_at__gt=cutoff)
     condition = _is_due(cutoff) & ~is_ready & ~is_recent
     jobs = db.with_ids(rows, ids).filter(db.without_index(condition, using=rows.db))
@@ -145,16 +141,20 @@ def _without_reason(
     rows: QuerySet[Any], jobs: list[Any], cutoff: datetime, now: datetime
 ) -> set[int]:
     """Return the ids of those of these blocked jobs that nothing has held back since the cutoff."""
-    followers = {job.pk for job in jobs if job.blocked in (AWAITS_JOBS, *GROUP_WAITS)}
+    followers = {
+        job.pk for job in jobs if job.blocked in (Blocked.AWAITS_JOBS, *GROUP_WAITS)
+    }
     held = _awaiting_jobs(rows, followers, cutoff) if followers else set()
-    limited = [job for job in jobs if job.blocked in (AWAITS_SLOT, AWAITS_TURN)]
+    limited = [
+        job for job in jobs if job.blocked in (Blocked.AWAITS_SLOT, Blocked.AWAITS_TURN)
+    ]
     limits = {job.pk: limits_of(job) for job in limited}
     used_up = _used_up(rows, set().union(*limits.values()), cutoff)
     held.update(pk for pk, own in limits.items() if used_up.intersection(own))
     free = [job for job in limited if job.pk not in held]
-    if ids := [job.pk for job in free if job.blocked == AWAITS_SLOT]:
+    if ids := [job.pk for job in free if job.blocked == Blocked.AWAITS_SLOT]:
         held |= _behind_others_for_slot(rows, ids)
-    if ids := [job.pk for job in free if job.blocked == AWAITS_TURN]:
+    if ids := [job.pk for job in free if job.blocked == Blocked.AWAITS_TURN]:
         held |= _waiting_in_line(rows, ids, cutoff, now)
     return {job.pk for job in jobs} - held
 
@@ -233,12 +233,12 @@ def _running_since(rows: QuerySet[Any], ids: set[int], cutoff: datetime) -> set[
 def _behind_others_for_slot(rows: QuerySet[Any], ids: list[int]) -> set[int]:
     """Return the jobs that are not the first of their queue to wait for their key."""
     waiting = rows.filter(
-        blocked=AWAITS_SLOT,
+        blocked=Blocked.AWAITS_SLOT,
         concurrency_key=OuterRef("concurrency_key"),
         queue=OuterRef("queue"),
     )
     # All columns of the index are named, or MySQL would sort.
-    waiting = waiting.order_by("blocked", "concurrency_key", "queue", *slots.ORDER)
+    waiting = waiting.order_by("blocked", "concurrency_key", "queue", *CLAIM_ORDER)
     first = Subquery(waiting.values("pk")[:1])
     pairs = db.with_ids(rows, ids).values_list("pk", first)
     return {pk for pk, first_pk in pairs if first_pk not in (pk, None)}
@@ -251,7 +251,9 @@ def _waiting_in_line(
     places = slots.table_of(rows, "WaitingJob")
     same_line = places.filter(line=OuterRef("line"), queue=OuterRef("queue"))
     same_line = same_line.order_by("line", *lines.ORDER)
-    still_waits = _is_due(now) & Q(blocked__in=[LIMITED, AWAITS_TURN])
+    still_waits = _is_due(now) & Q(
+        blocked__in=[Blocked.NO_BUT_LIMITED, Blocked.AWAITS_TURN]
+    )
     job = rows.filter(db.without_index(still_waits, using=rows.db), pk=OuterRef("job"))
     valid = same_line.filter(queue=Subquery(job.values("queue")[:1]))
     line = slots.lines_of(rows).filter(pk=OuterRef("line"))

@@ -14,7 +14,7 @@ from django_leasequeue.clock import local_time
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
-from django_leasequeue.states import AWAITS_TURN, LIMITED
+from django_leasequeue.states import NOT_BLOCKED, Blocked
 from django_leasequeue.worker import output
 from django_leasequeue.worker.log import (
     FAILED,
@@ -173,7 +173,7 @@ def listed(counts: Counter[str]) -> str:
 
 
 # Jobs that wait for nothing but their time and a worker.
-_FREE = Q(blocked__in=[0, LIMITED])
+_FREE = Q(blocked__in=NOT_BLOCKED)
 
 
 def due_jobs(options: WorkerOptions) -> int:
@@ -187,7 +187,7 @@ def describe_remaining(options: WorkerOptions) -> str:
     selected, due = _selected(options.selection), Q(run_at__lte=DatabaseNow())
     paused = selected & _paused(options)
     active = selected & ~paused
-    in_line = active & Q(blocked=AWAITS_TURN)
+    in_line = active & Q(blocked=Blocked.AWAITS_TURN)
     behind, free = active & ~_FREE & ~in_line, active & _FREE
     now, later = free & due, free & ~due
     pending: QuerySet[Job] = Job.objects.using(options.database).pending()

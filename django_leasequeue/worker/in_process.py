@@ -30,14 +30,7 @@ from django_leasequeue.jobs.claim import Claim
 from django_leasequeue.jobs.claimed_job import ClaimedJob, new_token, terms_of
 from django_leasequeue.jobs.queues import shortest_lease
 from django_leasequeue.models import Job
-from django_leasequeue.states import (
-    AWAITS_JOBS,
-    AWAITS_SLOT,
-    AWAITS_TURN,
-    GROUP_WAITS,
-    LIMITED,
-    Status,
-)
+from django_leasequeue.states import GROUP_WAITS, NO_DEPENDENCY_WAIT, Blocked, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import output
 from django_leasequeue.worker.child import watchdog
@@ -328,7 +321,7 @@ def _why_not(row: Any, database: str) -> str:
         return f"it has ended: {row.status}, {local_time(row.finished_at)}"
     if row.blocked in GROUP_WAITS:
         return f"jobs of the group {row.after_group!r} are still pending or running"
-    if row.blocked == AWAITS_JOBS:
+    if row.blocked == Blocked.AWAITS_JOBS:
         return "it waits for the jobs that it follows"
     if reached := _reached_limit(row):
         return reached
@@ -339,7 +332,7 @@ def _why_not(row: Any, database: str) -> str:
 
 def _is_blocked(row: Any) -> bool:
     """Whether other jobs or a limit keep the job from being claimed, not just a lock."""
-    may_try = row.blocked in (0, AWAITS_SLOT, LIMITED, AWAITS_TURN)
+    may_try = row.blocked in NO_DEPENDENCY_WAIT
     return not may_try or bool(_reached_limit(row))
 
 

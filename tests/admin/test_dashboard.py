@@ -20,7 +20,7 @@ from django_leasequeue.db import DatabaseNow, database_now
 from django_leasequeue.models import Job, Queue, RunCount, Schedule, Tally
 from django_leasequeue.monitoring import current, runs
 from django_leasequeue.monitoring.trends import whole_minute
-from django_leasequeue.states import AWAITS_TURN, LIMITED
+from django_leasequeue.states import Blocked
 from django_leasequeue.views import MetricsView
 from tests.admin.pages import JOBS, QUEUES, WORKERS, page, statements
 from tests.factories import JobFactory, make_worker
@@ -143,8 +143,8 @@ def test_each_number_leads_to_what_it_counts(admin_client):
             {},
             {"scheduled": True},
             {"blocked": 1, "concurrency_key": "k"},
-            {"blocked": LIMITED, "limits": []},
-            {"blocked": AWAITS_TURN, "limits": []},
+            {"blocked": Blocked.NO_BUT_LIMITED, "limits": []},
+            {"blocked": Blocked.AWAITS_TURN, "limits": []},
             {"leased": True},
             {"failed": True},
             {"failed": True, "task": "other"},

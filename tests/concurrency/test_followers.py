@@ -11,7 +11,7 @@ from django_leasequeue.jobs import dependencies, followers, groups
 from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Succeeded
-from django_leasequeue.states import AWAITS_JOBS
+from django_leasequeue.states import Blocked
 from tests.factories import JobFactory
 from tests.helpers import in_thread, paused, together
 from tests.job_rows import claim, ids, locked, row, settle_through
@@ -81,7 +81,7 @@ def test_a_late_look_does_not_cancel_a_retried_follower():
     with held_at(followers, "_links_after", lambda: look(first.pk)):
         look(first.pk)
         Job.objects.all().retry()
-    assert row(job)["blocked"] == row(last)["blocked"] == AWAITS_JOBS
+    assert row(job)["blocked"] == row(last)["blocked"] == Blocked.AWAITS_JOBS
     settle(*claim())
     assert look(first.pk) == 1
 
@@ -159,7 +159,7 @@ def test_a_late_check_leaves_the_follower_of_a_retried_job_waiting(group, outcom
     Job.objects.settle([(*claim(), outcome)])
     with held_at(followers, "_links_after", lambda: look(first.pk)):
         assert Job.objects.all().retry().retried == {first.pk}
-    assert row(job)["blocked"] == row(last)["blocked"] == AWAITS_JOBS
+    assert row(job)["blocked"] == row(last)["blocked"] == Blocked.AWAITS_JOBS
     settle(*claim())
     assert look(first.pk) == 1
 
@@ -181,7 +181,7 @@ def test_an_uncommitted_retry_keeps_the_follower_waiting():
     Job.objects.settle([(*claim(), Failed({"message": "as asked"}))])
     with held_at(dependencies, "wait_again", Job.objects.all().retry):
         look(first.pk)
-    assert row(job)["blocked"] == AWAITS_JOBS
+    assert row(job)["blocked"] == Blocked.AWAITS_JOBS
 
 
 @row_locks

@@ -16,7 +16,7 @@ from django.db.utils import ConnectionHandler
 from django_leasequeue.checks import databases
 from django_leasequeue.checks.databases import from_columns, from_server
 from django_leasequeue.models import GroupWait, Queue
-from django_leasequeue.states import AWAITS_GROUP, AWAITS_SLOT
+from django_leasequeue.states import Blocked
 from django_leasequeue.tasks import registry
 from tests.factories import JobFactory
 from tests.helpers import new_connection
@@ -92,7 +92,7 @@ def test_django_runs_the_checks(settings):
 
 def test_w115_pending_jobs_of_a_task_that_is_gone():
     first = JobFactory(task="shop.tasks.gone")
-    for blocked in (0, AWAITS_SLOT, AWAITS_GROUP):
+    for blocked in (0, Blocked.AWAITS_SLOT, Blocked.AWAITS_GROUP):
         other = JobFactory(task="shop.tasks.gone", blocked=blocked)
     GroupWait.objects.create(job=other, group="g")
     JobFactory(task="shop.tasks.ended", succeeded=True)

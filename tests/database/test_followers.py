@@ -13,7 +13,7 @@ from django_leasequeue.jobs import followers, groups
 from django_leasequeue.models import Dependency, GroupWait, Job
 from django_leasequeue.monitoring import figures
 from django_leasequeue.outcomes import Failed, Succeeded
-from django_leasequeue.states import AWAITS_JOBS
+from django_leasequeue.states import Blocked
 from django_leasequeue.testing import run_jobs
 from django_leasequeue.worker.child import background
 from tests.factories import JobFactory
@@ -61,7 +61,7 @@ def end(held, outcome=SUCCEEDED):
 
 def state(job):
     values = row(job)
-    return "blocked" if values["blocked"] == AWAITS_JOBS else values["status"]
+    return "blocked" if values["blocked"] == Blocked.AWAITS_JOBS else values["status"]
 
 
 def test_each_cancelled_follower_is_logged(caplog):
@@ -469,7 +469,7 @@ def test_a_look_that_ends_at_any_statement_loses_nothing():
                 Job.objects.start_after_groups()
             break
         except DatabaseError:
-            blocked = Job.objects.filter(blocked=AWAITS_JOBS)
+            blocked = Job.objects.filter(blocked=Blocked.AWAITS_JOBS)
             assert blocked.count() == GroupWait.objects.count()
     assert (state(good), state(bad)) == ("pending", "cancelled")
 

@@ -11,7 +11,7 @@ from django_leasequeue.jobs import groups
 from django_leasequeue.jobs.groups import GroupCheck, GroupState
 from django_leasequeue.models import GroupWait, Job
 from django_leasequeue.outcomes import Failed, RetryLater, Succeeded
-from django_leasequeue.states import AWAITS_GROUP
+from django_leasequeue.states import Blocked
 from tests.factories import JobFactory
 from tests.job_rows import claim, ids, locked, row, statements
 from tests.tasks import add
@@ -46,7 +46,7 @@ def may_start(job):
 
 def test_it_is_claimed_once_the_last_job_has_ended():
     [first, second], job = JobFactory.create_batch(2, group="g"), after()
-    assert row(job)["blocked"] == AWAITS_GROUP
+    assert row(job)["blocked"] == Blocked.AWAITS_GROUP
     assert Job.objects.get(pk=job.pk).after_group == job.after_group == "g"
     held = claim()
     assert ids(held) == [first.pk, second.pk]

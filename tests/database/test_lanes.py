@@ -10,7 +10,7 @@ from django.db.models import ExpressionWrapper, Min
 from django_leasequeue import db
 from django_leasequeue.fields import UTCDateTimeField
 from django_leasequeue.models import Job
-from django_leasequeue.states import LIMITED
+from django_leasequeue.states import Blocked
 from tests.factories import JobFactory
 
 QUEUES = [
@@ -151,7 +151,9 @@ def test_all_lanes_are_measured_from_one_instant(queues):
     """Otherwise a lane that is fetched later seems to have waited longer, and goes first."""
     run_at = db.database_now("default")
     JobFactory(run_at=run_at)
-    JobFactory(run_at=run_at, blocked=LIMITED, limits=[{"key": "k", "limit": 1}])
+    JobFactory(
+        run_at=run_at, blocked=Blocked.NO_BUT_LIMITED, limits=[{"key": "k", "limit": 1}]
+    )
 
     def fetch_late(execute, *arguments):
         result = execute(*arguments)

@@ -10,7 +10,7 @@ from django_leasequeue.concurrency import slots
 from django_leasequeue.db import locks
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
-from django_leasequeue.states import AWAITS_GROUP, AWAITS_SLOT, Status
+from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks import registry
 from tests import tasks
 from tests.factories import JobFactory
@@ -109,7 +109,7 @@ def test_past_leases_of_the_others_are_recovered():
 def test_the_next_of_its_key_and_the_others_of_its_group_start():
     """Though it comes first."""
     waiting = [
-        JobFactory(group=group, concurrency_key="a", blocked=AWAITS_SLOT)
+        JobFactory(group=group, concurrency_key="a", blocked=Blocked.AWAITS_SLOT)
         for group in (REFUSED, None)
     ]
     slots.make_rows(Job.objects.all(), {"a"})
@@ -119,7 +119,7 @@ def test_the_next_of_its_key_and_the_others_of_its_group_start():
         tasks.add.using(group=group, after_group="none").dispatch(1, 1).job
         for group in (REFUSED, None)
     ]
-    Job.objects.filter(group=None, pk=after[1].pk).update(blocked=AWAITS_GROUP)
+    Job.objects.filter(group=None, pk=after[1].pk).update(blocked=Blocked.AWAITS_GROUP)
     Job.objects.start_after_groups()
     assert ids(claim()) == [after[1].pk]
 

@@ -10,7 +10,7 @@ from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.models.job import GroupWait
 from django_leasequeue.monitoring import Limits, current, failures, figures, health
 from django_leasequeue.outcomes import Succeeded
-from django_leasequeue.states import AWAITS_TURN, LIMITED
+from django_leasequeue.states import Blocked
 from django_leasequeue.worker.child.background import GroupChecker
 from tests.admin.pages import limit_figures
 from tests.factories import JobFactory, make_worker
@@ -100,7 +100,9 @@ def test_a_ready_job_has_waited_for_long():
     assert problems() == []
 
 
-@pytest.mark.parametrize("limits", [{}, {"limits": [], "blocked": LIMITED}])
+@pytest.mark.parametrize(
+    "limits", [{}, {"limits": [], "blocked": Blocked.NO_BUT_LIMITED}]
+)
 def test_time_spent_blocked_is_no_wait_for_a_worker(limits):
     JobFactory(run_at=DatabaseNow(-9000), unblocked_at=DatabaseNow(-100), **limits)
     assert 100 <= of("default").oldest_ready < 500
@@ -153,7 +155,7 @@ def test_warnings_fail_no_probe(monkeypatch):
     JobFactory(leased=True, worker="live")
     assert warnings() == {}
     JobFactory(queue="held")
-    JobFactory(blocked=AWAITS_TURN, limits=[])
+    JobFactory(blocked=Blocked.AWAITS_TURN, limits=[])
     JobFactory(leased=True, worker="killed")
     assert warnings() == {
         "stranded": {"worker": "killed", "count": 1},

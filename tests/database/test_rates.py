@@ -14,7 +14,7 @@ from django_leasequeue.models import Job, Queue, Schedule, WaitingJob, WaitingLi
 from django_leasequeue.monitoring import current
 from django_leasequeue.monitoring.health import Limits, health
 from django_leasequeue.outcomes import Released, RetryLater, Snoozed, Succeeded
-from django_leasequeue.states import AWAITS_TURN, LIMITED
+from django_leasequeue.states import Blocked
 from django_leasequeue.testing import moving_clock, run_jobs
 from tests.job_rows import WORKER, claim, ids, row, statements, temporary_task
 from tests.tasks import add
@@ -75,7 +75,7 @@ def test_waiting_jobs_cost_a_claim_nothing_and_tell_it_how_long_to_sleep():
     assert len([sql for sql in sent if "leasequeue" in sql]) == 1
     assert HOUR / 2 < found.due_in <= HOUR + 0.001
     states = jobs(waiting).values_list("blocked", "attempts", "claims")
-    assert set(states) == {(AWAITS_TURN, 0, 0)}
+    assert set(states) == {(Blocked.AWAITS_TURN, 0, 0)}
 
 
 def test_jobs_start_in_order(clock):
@@ -136,7 +136,7 @@ def test_each_run_is_a_start(clock, way):
     made = dispatch()
     [job] = claim()
     AGAIN[way](job)
-    assert jobs(made).get().blocked == LIMITED
+    assert jobs(made).get().blocked == Blocked.NO_BUT_LIMITED
     assert started() == []
     clock.move(HOUR)
     assert started() == made
@@ -312,7 +312,7 @@ def test_after_a_group():
     [job] = claim()
     settle(job)
     Job.objects.start_after_groups()
-    assert {job.blocked for job in jobs(made)} == {LIMITED}
+    assert {job.blocked for job in jobs(made)} == {Blocked.NO_BUT_LIMITED}
     assert started() == made[:1]
 
 
@@ -321,7 +321,7 @@ def test_followers():
     [job] = claim()
     settle(job)
     Job.objects.start_after_groups()
-    assert {job.blocked for job in jobs(made)} == {LIMITED}
+    assert {job.blocked for job in jobs(made)} == {Blocked.NO_BUT_LIMITED}
     assert [one.job_id for one in run_jobs()] == made[:1]
     assert [one.job_id for one in run_jobs(through=HOUR + 1)] == made[1:]
 

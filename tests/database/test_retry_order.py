@@ -11,7 +11,7 @@ from django_leasequeue import Group, chain
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import actions, dependencies, followers
 from django_leasequeue.models import Job
-from django_leasequeue.states import AWAITS_JOBS
+from django_leasequeue.states import Blocked
 from django_leasequeue.testing import run_jobs
 from tests.job_rows import row
 from tests.tasks import add, fail
@@ -30,7 +30,8 @@ def spec(**options):
 def states(jobs):
     rows = map(row, jobs)
     return [
-        "blocked" if one["blocked"] == AWAITS_JOBS else one["status"] for one in rows
+        "blocked" if one["blocked"] == Blocked.AWAITS_JOBS else one["status"]
+        for one in rows
     ]
 
 

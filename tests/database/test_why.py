@@ -16,7 +16,7 @@ from django_leasequeue.jobs.causes import Cause, Kind, read_view
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.models.worker import LIVE_FOR
 from django_leasequeue.outcomes import Failed, RetryLater, Snoozed
-from django_leasequeue.states import LIMITED
+from django_leasequeue.states import Blocked
 from django_leasequeue.testing import moving_clock
 from django_leasequeue.worker.supervisor.keeper import BEAT_EVERY
 from tests.factories import JobFactory, make_worker
@@ -443,7 +443,7 @@ def test_a_job_with_an_expiry(seconds, expected):
 
 def test_a_rate_holds_it_back_and_then_its_line():
     limits = [{"key": "k", "limit": 1, "per": 3600}]
-    _, job = JobFactory.create_batch(2, limits=limits, blocked=LIMITED)
+    _, job = JobFactory.create_batch(2, limits=limits, blocked=Blocked.NO_BUT_LIMITED)
     make_worker()
     assert causes(job)[0].data["ahead"] == 1
     claim()

@@ -31,7 +31,7 @@ from django_leasequeue.exceptions import JobRunAborted, LeaseQueueError, Snooze
 from django_leasequeue.jobs import predecessors
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue, Step, Worker
-from django_leasequeue.states import AWAITS_JOBS
+from django_leasequeue.states import Blocked
 from tests.model import reference
 from tests.model.reference import Limit
 
@@ -393,7 +393,7 @@ class Driver:
             "steps": steps,
             "limits": [Limit(*one) for one in limits_of(job)],
             "dedup_ttl": job.dedup_ttl and job.dedup_ttl.total_seconds(),
-            "awaits_jobs": job.blocked == AWAITS_JOBS,
+            "awaits_jobs": job.blocked == Blocked.AWAITS_JOBS,
             "token": job.processing_token and job.processing_token.int,
             "lease_ends": _seconds(job.processing_until),
             "cancel_requested": job.cancel_requested_at is not None,
