@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from tests import machine, servers
+from tests.support.databases import servers
+from tests.support.runner import system_packages
 
 ROOT = Path(__file__).parent.parent
 KINDS = ("sqlite", "postgres", "mariadb", "mysql")
@@ -46,7 +47,7 @@ def served(kind: str) -> Iterator[tuple[dict[str, Any], Any]]:
             folder = stack.enter_context(tempfile.TemporaryDirectory())
             entry = _sqlite(Path(folder) / "benchmark.sqlite3")
         else:
-            program = machine.server_program(kind)
+            program = system_packages.server_program(kind)
             running = servers.running([program], True, **_counting(program))
             (server,) = stack.enter_context(running)
             entry = server_entry(kind, server.url)

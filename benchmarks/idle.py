@@ -19,8 +19,8 @@ from benchmarks.database import served
 from benchmarks.options import parser_of
 from benchmarks.speed.workers import workers
 from django_leasequeue import clock
-from tests.server_programs import ServerMissing
-from tests.servers import ServerFailed, stop_on_signals
+from tests.support.databases.server_programs import ServerMissing
+from tests.support.databases.servers import ServerFailed, stop_on_signals
 
 KINDS = ("postgres", "mariadb", "mysql")
 # Both statements count themselves, on one of the two reads of a difference.

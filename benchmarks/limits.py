@@ -30,7 +30,7 @@ from benchmarks import database
 from benchmarks.chaos.workers import Worker
 from benchmarks.options import parser_of
 from django_leasequeue import clock
-from tests import servers
+from tests.support.databases import servers
 
 # By concurrency key.
 LIMITS = {"one": 1, "two": 2, "three": 3, "five": 5}

@@ -13,7 +13,7 @@ import sys
 from benchmarks.database import KINDS, database, environment
 from benchmarks.options import parser_of
 from django_leasequeue import clock
-from tests.servers import stop_on_signals
+from tests.support.databases.servers import stop_on_signals
 
 MIB = 2**20
 HEAD = ["jobs", "jobs/s", "worker MiB"]

@@ -15,7 +15,7 @@ import django
 from benchmarks import database
 from benchmarks.options import parser_of
 from django_leasequeue import clock
-from tests import servers
+from tests.support.databases import servers
 
 
 def main(arguments=None):

@@ -13,7 +13,7 @@ import django
 
 from benchmarks import database
 from benchmarks.options import parser_of
-from tests import servers
+from tests.support.databases import servers
 
 
 def main(arguments=None):
@@ -32,7 +32,7 @@ def main(arguments=None):
 def _measure(jobs):
     from benchmarks.rows import fill
     from django_leasequeue.monitoring import prometheus, runs
-    from tests.many_jobs import analyze
+    from tests.support.many_jobs import analyze
 
     stats, now = runs.RunStats(), datetime.now(UTC)
     stats.add("succeeded", 1, 1)

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from benchmarks.database import KINDS, ROOT, database, environment
 from benchmarks.options import parser_of
-from tests.servers import stop_on_signals
+from tests.support.databases.servers import stop_on_signals
 
 BASELINE = "18fcda7"
 # By kind of job: its task, and how many times --n jobs a turn has.

@@ -21,8 +21,8 @@ from typing import Any
 
 from benchmarks.database import database, environment
 from benchmarks.options import parser_of
-from tests.server_programs import ServerMissing
-from tests.servers import ServerFailed, stop_on_signals
+from tests.support.databases.server_programs import ServerMissing
+from tests.support.databases.servers import ServerFailed, stop_on_signals
 
 WORKERS = {"no worker": None, "idle": "another", "draining": "*"}
 # Seconds after the triggers were switched that are not counted.

@@ -22,9 +22,15 @@ from concurrent.futures import ThreadPoolExecutor
 
 from example_project import bootstrap
 from example_project.bootstrap import CannotInstall
-from tests import machine, matrix, servers, suite_runs
-from tests.matrix import DATABASES, NEWEST_SERVERS, OLDER_SERVERS, PAIRS
-from tests.server_programs import NAMES, OVERRIDES, ServerMissing, kind_of
+from tests.support.databases import servers
+from tests.support.databases.server_programs import (
+    NAMES,
+    OVERRIDES,
+    ServerMissing,
+    kind_of,
+)
+from tests.support.runner import matrix, suite_runs, system_packages
+from tests.support.runner.matrix import DATABASES, NEWEST_SERVERS, OLDER_SERVERS, PAIRS
 
 MYSQL_FAMILY = {"mariadb", "mysql"}
 # Seconds between two words of what is running.
@@ -126,7 +132,7 @@ class Session:
         wanted = self.options.python or sorted(PAIRS, key=numbers, reverse=True)
         for series in wanted:
             # Only the whole matrix is worth a Python that the machine does not have.
-            found = machine.interpreter(
+            found = system_packages.interpreter(
                 series,
                 install=not self.options.no_install,
                 required=self.options.matrix,
@@ -139,7 +145,7 @@ class Session:
                 self.left_out.append(f"Python {series}: not installed")
         if not self.python_of:
             # Better a pair that no release promises than no test at all.
-            this = machine.this_interpreter()
+            this = system_packages.this_interpreter()
             self.python_of[this.series] = this
 
     def start_servers(self, stack):
@@ -159,7 +165,7 @@ class Session:
                 continue
             install = not self.options.no_install
             try:
-                programs[name] = machine.server_program(name, install=install)
+                programs[name] = system_packages.server_program(name, install=install)
             except ServerMissing as missing:
                 self.options.db.remove(name)
                 variable = OVERRIDES[kind_of(name)]
@@ -174,19 +180,19 @@ class Session:
         install = not self.options.no_install
         if self.options.matrix and "mariadb-10.11" in programs:
             try:
-                machine.galera(install=install)
+                system_packages.galera(install=install)
                 self.has_galera = True
             except ServerMissing as missing:
                 # No failure, even if all are required: not every MariaDB comes with it.
                 self.left_out.append(f"MariaDB in a cluster: {missing}")
         if self.options.matrix:
             try:
-                machine.promtool(install=install)
+                system_packages.promtool(install=install)
             except ServerMissing as missing:
                 self.say_missing(f"The alert rules: {missing}")
         if "postgres" in map(kind_of, programs):
             try:
-                machine.pooler(install=install)
+                system_packages.pooler(install=install)
             except ServerMissing as missing:
                 self.say_missing(f"PostgreSQL behind a pooler: {missing}")
         if (
@@ -195,7 +201,7 @@ class Session:
             and not self.options.chosen
         ):
             try:
-                machine.browser(install=install)
+                system_packages.browser(install=install)
             except ServerMissing as missing:
                 self.say_missing(f"The admin in a browser: {missing}")
 
@@ -210,7 +216,7 @@ class Session:
         if in_family:
             try:
                 for python in self.python_of.values():
-                    machine.prepare_mysqlclient(python)
+                    system_packages.prepare_mysqlclient(python)
                 extras.add("mysql")
             except CannotInstall as error:
                 for name in in_family:

@@ -12,7 +12,7 @@ class TestsConfig(AppConfig):
     name = "tests"
 
     def ready(self):
-        from tests import token_guard
+        from tests.support import token_guard
 
         token_guard.install()
         step_clock(os.environ.get("LEASEQUEUE_TEST_CLOCK"))

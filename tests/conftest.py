@@ -10,10 +10,10 @@ import pytest
 from django.conf import settings
 
 from django_leasequeue.worker import database
-from tests import token_guard
-from tests.helpers import announcement as open_announcement
-from tests.helpers import new_connection
-from tests.processes import WorkerProcess
+from tests.support import token_guard
+from tests.support.helpers import announcement as open_announcement
+from tests.support.helpers import new_connection
+from tests.support.processes import WorkerProcess
 
 TESTS = Path(__file__).parent
 # What a test of each folder gets unless it has a django_db mark of its own. A test in

@@ -1,7 +1,8 @@
 """Settings of the test project, for every database.
 
 LEASEQUEUE_TEST_DB        sqlite (default), postgres, mariadb or mysql
-LEASEQUEUE_TEST_*_URL     where the server is; `python -m tests.servers` prints them
+LEASEQUEUE_TEST_*_URL     where the server is; `python -m tests.support.databases.servers`
+                          prints them
 LEASEQUEUE_TEST_RUN       part of the database names; each pytest process has its own
 LEASEQUEUE_TEST_NAMES     JSON: alias -> name of a database that exists, for worker
                           processes (helpers.worker_environment() makes it)
@@ -65,9 +66,10 @@ def _server():
     variable = f"LEASEQUEUE_TEST_{DATABASE.upper()}_URL"
     if variable not in os.environ:
         raise RuntimeError(
-            f"{variable} is not set. Run the tests as 'python -m tests.servers "
-            f"{DATABASE} -- python -m pytest ...', or keep servers up with 'python -m "
-            "tests.servers' and set what it prints."
+            f"{variable} is not set. Run the tests as 'python -m "
+            f"tests.support.databases.servers {DATABASE} -- python -m pytest ...', "
+            "or keep servers up with 'python -m tests.support.databases.servers' "
+            "and set what it prints."
         )
     url = urlsplit(os.environ[variable])
     return {

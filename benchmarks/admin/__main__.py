@@ -18,7 +18,7 @@ import django
 from benchmarks import database
 from benchmarks.options import parser_of
 from django_leasequeue import clock
-from tests import servers
+from tests.support.databases import servers
 
 SMALL = 1_000
 # Rows and index entries that a page may look at, whatever there is: it reads 40,000 entries of
@@ -98,7 +98,7 @@ def _open(client, url: str) -> None:
 
 
 def _cost(look: Callable[[], Any], turns: int) -> Cost:
-    from tests.query_plans import watched
+    from tests.support.query_plans import watched
 
     look()
     times = []

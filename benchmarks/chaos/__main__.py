@@ -26,7 +26,7 @@ from benchmarks import database
 from benchmarks.chaos.workers import Worker
 from benchmarks.options import parser_of
 from django_leasequeue import clock
-from tests import servers
+from tests.support.databases import servers
 
 # Seconds in which all jobs must have ended once everybody is left alone, and for a stop.
 PEACE, STOP = 600, 300

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from benchmarks.database import ROOT, environment
 from django_leasequeue import clock
-from tests.proxy import Proxy
+from tests.support.databases.proxy import Proxy
 
 # Short, so that much happens in a minute. A run is frozen for longer than that.
 LEASE, BUFFER = 6.0, 1.0

@@ -37,8 +37,9 @@ from benchmarks.chaos.workers import Worker
 from benchmarks.galera import cluster
 from benchmarks.options import parser_of
 from django_leasequeue import clock
-from tests import machine, servers
-from tests.server_programs import ServerMissing
+from tests.support.databases import servers
+from tests.support.databases.server_programs import ServerMissing
+from tests.support.runner import system_packages
 
 # Seconds in which all jobs must have ended once everybody is left alone, and for a stop.
 PEACE, STOP = 600, 300
@@ -55,8 +56,8 @@ def main(arguments=None):
     options = parser.parse_args(arguments)
     servers.stop_on_signals()
     try:
-        machine.server_program("mariadb")
-        galera = machine.galera()
+        system_packages.server_program("mariadb")
+        galera = system_packages.galera()
     except ServerMissing as missing:
         sys.exit(str(missing))
     with (

@@ -9,8 +9,8 @@ import os
 import signal
 from pathlib import Path
 
-from tests import server_programs, servers
-from tests.server_programs import Galera
+from tests.support.databases import server_programs, servers
+from tests.support.databases.server_programs import Galera
 
 SIZE = 3
 SETTINGS = {

@@ -31,8 +31,8 @@ from benchmarks.database import database
 from benchmarks.options import parser_of
 from benchmarks.peers.redis import running_redis
 from benchmarks.peers.system import NAMES, load
-from tests.server_programs import ServerMissing
-from tests.servers import ServerFailed, stop_on_signals
+from tests.support.databases.server_programs import ServerMissing
+from tests.support.databases.servers import ServerFailed, stop_on_signals
 
 
 def main(arguments: list[str]) -> int:

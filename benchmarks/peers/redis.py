@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from benchmarks.peers.system import REDIS
-from tests.server_programs import Program
-from tests.servers import Server
+from tests.support.databases.server_programs import Program
+from tests.support.databases.servers import Server
 
 
 @contextlib.contextmanager

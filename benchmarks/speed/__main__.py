@@ -13,8 +13,8 @@ from pathlib import Path
 
 from benchmarks.database import KINDS, database, environment
 from benchmarks.options import parser_of
-from tests.server_programs import NAMES, ServerMissing
-from tests.servers import ServerFailed, stop_on_signals
+from tests.support.databases.server_programs import NAMES, ServerMissing
+from tests.support.databases.servers import ServerFailed, stop_on_signals
 
 
 def main(arguments: list[str]) -> int:

@@ -14,7 +14,7 @@ from benchmarks.speed.workers import workers
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.states import Status
-from tests.query_plans import watched
+from tests.support.query_plans import watched
 
 # Claims of each form, of which the quickest counts: what else the machine does only adds.
 CLAIMS = 11

@@ -16,7 +16,7 @@ from benchmarks import database
 from benchmarks.options import parser_of
 from benchmarks.ticking.schedulers import Schedulers, verdict
 from django_leasequeue import clock
-from tests import servers
+from tests.support.databases import servers
 
 
 def main(arguments=None):

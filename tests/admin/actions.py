@@ -7,7 +7,7 @@ from django.contrib.auth.models import Permission
 
 from django_leasequeue.models import Job
 from tests.admin.pages import JOBS
-from tests.factories import JobFactory
+from tests.support.factories import JobFactory
 
 STATES = ("pending", "leased", "succeeded", "failed", "cancelled")
 

@@ -27,10 +27,10 @@ from tests.admin.pages import (
     page_of,
     statements,
 )
-from tests.factories import JobFactory, make_worker
-from tests.helpers import failing
-from tests.processes import ROOT
-from tests.scheduling import a_schedule
+from tests.support.factories import JobFactory, make_worker
+from tests.support.helpers import failing
+from tests.support.processes import ROOT
+from tests.support.scheduling import a_schedule
 
 MARKUP = "<script>alert('&')</script>"
 backstage = admin.AdminSite(name="backstage")

@@ -23,7 +23,7 @@ from django_leasequeue.monitoring.trends import whole_minute
 from django_leasequeue.states import Blocked
 from django_leasequeue.views import MetricsView
 from tests.admin.pages import JOBS, QUEUES, WORKERS, page, statements
-from tests.factories import JobFactory, make_worker
+from tests.support.factories import JobFactory, make_worker
 
 DASHBOARD = f"{JOBS}dashboard/"
 REGION = f"{DASHBOARD}?region"

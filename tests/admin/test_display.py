@@ -8,9 +8,9 @@ from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.tasks.redaction import HIDDEN
 from tests.admin.actions import allow
 from tests.admin.pages import line_of, page, page_of, step_of
-from tests.factories import JobFactory
-from tests.job_rows import claim, temporary_task
-from tests.scheduling import a_schedule
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, temporary_task
+from tests.support.scheduling import a_schedule
 
 # Each word that is looked for has a hyphen, which no CSRF token and no number has.
 NAME = "tests.tasks.pay"

@@ -29,9 +29,9 @@ from tests.admin.actions import (
     table,
 )
 from tests.admin.pages import JOBS, page, page_of
-from tests.factories import JobFactory
-from tests.helpers import failing
-from tests.job_rows import row, temporary_task
+from tests.support.factories import JobFactory
+from tests.support.helpers import failing
+from tests.support.job_rows import row, temporary_task
 
 MARKUP = "<script>alert('&')</script>"
 backstage = admin.AdminSite(name="backstage")

@@ -21,7 +21,7 @@ from tests.admin.pages import (
     page_of,
     statements,
 )
-from tests.factories import JobFactory, make_worker
+from tests.support.factories import JobFactory, make_worker
 
 AROUND = ("SAVEPOINT", "RELEASE SAVEPOINT")
 

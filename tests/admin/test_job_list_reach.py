@@ -11,9 +11,9 @@ from django_leasequeue.admin import JobAdmin, base, job_filters
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import GroupWait, Job
 from tests.admin.pages import JOBS, listed, one_step, page, statements
-from tests.factories import JobFactory
-from tests.many_jobs import analyze, multiply
-from tests.query_plans import watched
+from tests.support.factories import JobFactory
+from tests.support.many_jobs import analyze, multiply
+from tests.support.query_plans import watched
 
 FEW = {(job_filters, "NEXT"): 100, (base, "MOST"): 100, (job_filters, "ENTRIES"): 100}
 

@@ -9,11 +9,11 @@ from django.db import connection
 from django_leasequeue.admin import base, job_search
 from django_leasequeue.jobs import search
 from django_leasequeue.models import Job
-from tests import documents
 from tests.admin.actions import asked, fields
 from tests.admin.pages import JOBS, found, listed, one_step, page
-from tests.factories import JobFactory
-from tests.processes import ROOT
+from tests.support import documents
+from tests.support.factories import JobFactory
+from tests.support.processes import ROOT
 
 
 @contextmanager

@@ -31,8 +31,8 @@ from tests.admin.pages import (
     statements,
     step_of,
 )
-from tests.factories import JobFactory
-from tests.job_rows import claim
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim
 from tests.tasks import add
 
 

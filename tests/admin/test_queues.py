@@ -10,7 +10,7 @@ from django.contrib.auth.models import Permission
 from django_leasequeue.models import Queue
 from django_leasequeue.tasks import registry
 from tests.admin.pages import QUEUES, line_of, page, statements
-from tests.factories import JobFactory
+from tests.support.factories import JobFactory
 
 
 def chosen(client, action, *names):

@@ -15,9 +15,9 @@ from django_leasequeue.clock import local_time
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Schedule
 from tests.admin.pages import line_of, page, statements
-from tests.factories import JobFactory
-from tests.job_rows import row
-from tests.scheduling import HALF, STEP, a_schedule, database_now, nth, tick
+from tests.support.factories import JobFactory
+from tests.support.job_rows import row
+from tests.support.scheduling import HALF, STEP, a_schedule, database_now, nth, tick
 
 SCHEDULES = "/admin/leasequeue/schedule/"
 MARKUP = "<b>&'\"</b>"

@@ -23,8 +23,8 @@ from tests.admin.actions import (
     table,
 )
 from tests.admin.pages import JOBS, page, page_of
-from tests.factories import JobFactory
-from tests.job_rows import claim, ids, row
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, ids, row
 
 TTL = timedelta(minutes=5)
 WINDOW = {"dedup_ttl": TTL, "dedup_until": DatabaseNow(TTL), "dedup_id": "a"}

@@ -10,8 +10,8 @@ from django_leasequeue.models import Job, Queue, Schedule, Tally
 from tests.admin.pages import page, step_of
 from tests.admin.pseudo_language import spoken, unmarked
 from tests.browser.pages import answers
-from tests.factories import JobFactory, make_worker
-from tests.scheduling import a_schedule
+from tests.support.factories import JobFactory, make_worker
+from tests.support.scheduling import a_schedule
 
 # What rows hold, all of it made of such words, and times with their zones; names in the
 # admin that are no words of a language: "id", the value of a column, as JSON has them.

@@ -7,8 +7,8 @@ import pytest
 from django_leasequeue.models import Schedule
 from tests.admin.pages import JOBS, listed
 from tests.admin.test_schedules import add, errors
-from tests.factories import JobFactory
-from tests.job_rows import row
+from tests.support.factories import JobFactory
+from tests.support.job_rows import row
 
 
 @pytest.fixture(autouse=True)

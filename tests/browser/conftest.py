@@ -6,7 +6,7 @@ from django.conf import settings
 from tests.browser import programs, server
 from tests.browser.chrome import start
 from tests.browser.visitor import Visitor
-from tests.server_programs import ServerMissing
+from tests.support.databases.server_programs import ServerMissing
 
 
 @pytest.fixture(scope="session")

@@ -4,8 +4,8 @@ import itertools
 
 from django_leasequeue.models import Job, Queue, Schedule
 from tests.admin.pages import step_of
-from tests.factories import JobFactory, make_worker
-from tests.scheduling import a_schedule
+from tests.support.factories import JobFactory, make_worker
+from tests.support.scheduling import a_schedule
 
 SCRIPT = "<script>window.ran = 1</script>"
 HANDLER = '"><img src=x onerror="window.ran = 1">'

@@ -5,7 +5,7 @@ import shutil
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.server_programs import ServerMissing
+from tests.support.databases.server_programs import ServerMissing
 
 # Debian's names for the packages.
 PACKAGES = ["chromium", "chromium-driver"]

@@ -8,8 +8,8 @@ from django_leasequeue.db import database_now
 from django_leasequeue.models import Tally
 from django_leasequeue.monitoring.trends import MINUTE, whole_minute
 from tests.admin.pages import JOBS
-from tests.factories import JobFactory
-from tests.helpers import eventually
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually
 
 DASHBOARD = f"{JOBS}dashboard/"
 

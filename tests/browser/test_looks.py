@@ -7,7 +7,7 @@ import pytest
 from tests.browser import shop
 from tests.browser.chrome import PHONE
 from tests.browser.pages import linked
-from tests.factories import JobFactory
+from tests.support.factories import JobFactory
 
 # What stands on each element of ours that has a text: its colour, and the backgrounds
 # behind it, nearest first.

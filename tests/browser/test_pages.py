@@ -8,8 +8,8 @@ from django_leasequeue.states import Status
 from tests.browser import markup_rows
 from tests.browser.custom_admin_site import ROOT
 from tests.browser.pages import linked
-from tests.factories import JobFactory
-from tests.helpers import eventually
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually
 
 ADMIN = "/admin/"
 BACKSTAGE = pytest.mark.urls("tests.browser.custom_admin_site")

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from tests.helpers import DEADLINE
+from tests.support.helpers import DEADLINE
 
 
 @pytest.fixture(autouse=True)

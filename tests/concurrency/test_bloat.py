@@ -7,10 +7,10 @@ from django.db import connection
 
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
-from tests.factories import JobFactory
-from tests.helpers import eventually, new_connection
-from tests.job_rows import claim
-from tests.many_jobs import multiply
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually, new_connection
+from tests.support.job_rows import claim
+from tests.support.many_jobs import multiply
 
 BATCH, BATCHES, RENEWALS = 250, 8, 2
 

@@ -7,10 +7,10 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import cancel as cancel_module
 from django_leasequeue.jobs.cancel import _cancel
 from django_leasequeue.models import Job
-from tests.callers import caller
-from tests.factories import JobFactory
-from tests.helpers import DEADLINE, in_thread, paused
-from tests.job_rows import claim, locked, row
+from tests.support.callers import caller
+from tests.support.factories import JobFactory
+from tests.support.helpers import DEADLINE, in_thread, paused
+from tests.support.job_rows import claim, locked, row
 
 one_lock = pytest.mark.skipif(
     settings.DATABASE == "sqlite", reason="one lock for the whole file"

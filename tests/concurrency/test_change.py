@@ -8,10 +8,10 @@ from django_leasequeue.jobs import change as change_module
 from django_leasequeue.jobs import dispatch as dispatch_module
 from django_leasequeue.jobs import duplicates, take_over
 from django_leasequeue.models import Job
-from tests.callers import caller
-from tests.factories import JobFactory
-from tests.helpers import DEADLINE, failing, in_thread, paused, run_together
-from tests.job_rows import claim, claim_under_way, ids, lock_wait, locked, row
+from tests.support.callers import caller
+from tests.support.factories import JobFactory
+from tests.support.helpers import DEADLINE, failing, in_thread, paused, run_together
+from tests.support.job_rows import claim, claim_under_way, ids, lock_wait, locked, row
 from tests.tasks import add
 
 has_row_locks = pytest.mark.skipif(

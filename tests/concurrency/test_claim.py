@@ -16,8 +16,9 @@ from django_leasequeue.jobs import claim as claim_module
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Status
-from tests.factories import JobFactory
-from tests.helpers import (
+from tests.models import Effect
+from tests.support.factories import JobFactory
+from tests.support.helpers import (
     DEADLINE,
     eventually,
     in_thread,
@@ -25,8 +26,7 @@ from tests.helpers import (
     run_together,
     together,
 )
-from tests.job_rows import claim, claim_under_way, ids, isolation, locked, row
-from tests.models import Effect
+from tests.support.job_rows import claim, claim_under_way, ids, isolation, locked, row
 from tests.tasks import add
 
 one_lock = pytest.mark.skipif(

@@ -14,10 +14,17 @@ from django_leasequeue.jobs import duplicates, insert
 from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
-from tests.callers import caller
-from tests.factories import JobFactory
-from tests.helpers import DEADLINE, DEPTH, eventually, in_thread, paused, together
-from tests.job_rows import claim, claim_under_way, row
+from tests.support.callers import caller
+from tests.support.factories import JobFactory
+from tests.support.helpers import (
+    DEADLINE,
+    DEPTH,
+    eventually,
+    in_thread,
+    paused,
+    together,
+)
+from tests.support.job_rows import claim, claim_under_way, row
 from tests.tasks import add
 
 with_row_locks = pytest.mark.skipif(

@@ -19,10 +19,10 @@ from django_leasequeue.jobs import duplicates
 from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
-from tests.factories import JobFactory
-from tests.helpers import DEPTH
-from tests.interleavings import Actor, explore
-from tests.job_rows import claim
+from tests.support.factories import JobFactory
+from tests.support.helpers import DEPTH
+from tests.support.interleavings import Actor, explore
+from tests.support.job_rows import claim
 from tests.tasks import add
 
 pytestmark = pytest.mark.skipif(

@@ -15,10 +15,10 @@ from django_leasequeue.jobs import dispatch
 from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
-from tests.callers import caller
-from tests.helpers import DEADLINE, DEPTH, paused
-from tests.interleavings import Actor, explore
-from tests.job_rows import claim
+from tests.support.callers import caller
+from tests.support.helpers import DEADLINE, DEPTH, paused
+from tests.support.interleavings import Actor, explore
+from tests.support.job_rows import claim
 from tests.tasks import add
 
 pytestmark = pytest.mark.skipif(

@@ -9,7 +9,7 @@ from django.db import OperationalError, connection, transaction
 
 from django_leasequeue import db
 from django_leasequeue.models import Job
-from tests.helpers import DEADLINE, DEPTH, together
+from tests.support.helpers import DEADLINE, DEPTH, together
 from tests.tasks import add
 
 pytestmark = pytest.mark.skipif(

@@ -12,8 +12,8 @@ from django_leasequeue import Dedup
 from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
-from tests.helpers import DEADLINE, DEPTH, eventually, in_thread, together
-from tests.job_rows import claim
+from tests.support.helpers import DEADLINE, DEPTH, eventually, in_thread, together
+from tests.support.job_rows import claim
 from tests.tasks import add
 
 DISPATCHERS, WORKERS, IDS = 6, 4, 3

@@ -6,9 +6,9 @@ from django.conf import settings
 from django_leasequeue import Concurrency, Dedup
 from django_leasequeue.jobs import supersede
 from django_leasequeue.models import Job
-from tests.callers import caller
-from tests.helpers import DEADLINE, paused
-from tests.job_rows import claim, row
+from tests.support.callers import caller
+from tests.support.helpers import DEADLINE, paused
+from tests.support.job_rows import claim, row
 from tests.tasks import add
 
 pytestmark = pytest.mark.skipif(

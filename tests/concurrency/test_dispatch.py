@@ -9,9 +9,9 @@ from django_leasequeue import db
 from django_leasequeue.exceptions import DispatchConflict
 from django_leasequeue.jobs import insert
 from django_leasequeue.models import Job
-from tests.helpers import in_thread, run_together, together
-from tests.job_rows import claim, ids, isolation
 from tests.models import Effect
+from tests.support.helpers import in_thread, run_together, together
+from tests.support.job_rows import claim, ids, isolation
 from tests.tasks import add
 
 

@@ -11,8 +11,8 @@ from django_leasequeue.jobs import duplicates, expiry
 from django_leasequeue.models import Job
 from django_leasequeue.models.job import Expiry
 from django_leasequeue.testing import moving_clock
-from tests.helpers import in_thread, paused, run_together
-from tests.job_rows import claim, expire, ids, locked, row
+from tests.support.helpers import in_thread, paused, run_together
+from tests.support.job_rows import claim, expire, ids, locked, row
 from tests.tasks import add
 
 HOUR = 3600

@@ -12,9 +12,9 @@ from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.states import Blocked
-from tests.factories import JobFactory
-from tests.helpers import in_thread, paused, together
-from tests.job_rows import claim, ids, locked, row, settle_through
+from tests.support.factories import JobFactory
+from tests.support.helpers import in_thread, paused, together
+from tests.support.job_rows import claim, ids, locked, row, settle_through
 from tests.tasks import add
 
 row_locks = pytest.mark.skipif(

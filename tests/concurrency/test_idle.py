@@ -9,11 +9,11 @@ from django.db import connection, transaction
 from django_leasequeue import db
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.states import Status
-from tests.helpers import DEADLINE, eventually
-from tests.job_rows import row
-from tests.notify_listeners import all_sleep, holders
+from tests.support.helpers import DEADLINE, eventually
+from tests.support.job_rows import row
+from tests.support.notify_listeners import all_sleep, holders
+from tests.support.workers import SETTINGS, with_worker_tasks
 from tests.tasks import add
-from tests.workers import SETTINGS, with_worker_tasks
 
 # A look at every ten minutes: whatever a test waits for, it does not wait for that.
 SELDOM = {**SETTINGS, "POLL_INTERVAL": 10 * DEADLINE}

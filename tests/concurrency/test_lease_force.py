@@ -10,9 +10,9 @@ from django_leasequeue.jobs import settle as settle_module
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Snoozed, Succeeded
 from tests.admin.actions import asked, confirmed
-from tests.factories import JobFactory
-from tests.helpers import in_thread, paused, together
-from tests.job_rows import claim, ids, locked, row
+from tests.support.factories import JobFactory
+from tests.support.helpers import in_thread, paused, together
+from tests.support.job_rows import claim, ids, locked, row
 
 one_lock = pytest.mark.skipif(
     settings.DATABASE == "sqlite", reason="one lock for the whole file"

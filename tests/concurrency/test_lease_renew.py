@@ -11,9 +11,9 @@ from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Status
-from tests.factories import JobFactory
-from tests.helpers import run_together
-from tests.job_rows import claim, ids, locked, outrun_by_its_lease, row
+from tests.support.factories import JobFactory
+from tests.support.helpers import run_together
+from tests.support.job_rows import claim, ids, locked, outrun_by_its_lease, row
 
 has_row_locks = pytest.mark.skipif(
     "not connection.features.has_select_for_update",

@@ -15,11 +15,11 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Slots
 from django_leasequeue.outcomes import RetryLater, Snoozed, Succeeded
 from django_leasequeue.states import FINAL, Status
-from tests.callers import caller
-from tests.factories import JobFactory
-from tests.helpers import eventually, in_thread, paused, run_together, together
-from tests.job_rows import claim, ids, row, settle_through, temporary_task
-from tests.workers import end_leases
+from tests.support.callers import caller
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually, in_thread, paused, run_together, together
+from tests.support.job_rows import claim, ids, row, settle_through, temporary_task
+from tests.support.workers import end_leases
 
 with_row_locks = pytest.mark.skipif(
     "not __import__('django').db.connection.features.has_select_for_update",

@@ -10,10 +10,10 @@ from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.states import Status
 from tests import tasks
-from tests.factories import JobFactory
-from tests.helpers import eventually, run_together, together
-from tests.job_rows import table
-from tests.workers import SETTINGS, statuses, with_worker_tasks
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually, run_together, together
+from tests.support.job_rows import table
+from tests.support.workers import SETTINGS, statuses, with_worker_tasks
 
 TURNS = 6
 
@@ -140,7 +140,7 @@ def test_what_was_claimed_ahead_when_the_queue_was_paused_is_given_back(
     worker_process, announcement, tmp_path
 ):
     """It may start until a second after its claim, as ever; then it is not taken again."""
-    modules = [*SETTINGS["TASK_MODULES"], "tests.claim_far_ahead"]
+    modules = [*SETTINGS["TASK_MODULES"], "tests.support.tasks.claim_far_ahead"]
     process = worker_process("--threads=1", settings={"TASK_MODULES": modules})
     # Quick ones, so that the worker claims ahead.
     succeeded(dispatched("mail", 50), process)

@@ -11,9 +11,9 @@ from django_leasequeue.concurrency import lines
 from django_leasequeue.concurrency.admission import Admission
 from django_leasequeue.models import Job, WaitingLine
 from django_leasequeue.outcomes import Succeeded
-from tests.callers import caller
-from tests.helpers import eventually, in_thread, paused, together
-from tests.job_rows import claim, ids
+from tests.support.callers import caller
+from tests.support.helpers import eventually, in_thread, paused, together
+from tests.support.job_rows import claim, ids
 from tests.tasks import add
 
 with_row_locks = pytest.mark.skipif(

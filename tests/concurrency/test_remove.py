@@ -6,9 +6,9 @@ from django.conf import settings
 from django_leasequeue.db import deletes
 from django_leasequeue.jobs import remove as remove_module
 from django_leasequeue.models import Job
-from tests.factories import JobFactory
-from tests.helpers import in_thread, paused, together
-from tests.job_rows import claim, claim_under_way, ids, locked, row, table
+from tests.support.factories import JobFactory
+from tests.support.helpers import in_thread, paused, together
+from tests.support.job_rows import claim, claim_under_way, ids, locked, row, table
 
 one_lock = pytest.mark.skipif(
     settings.DATABASE == "sqlite", reason="one lock for the whole file"

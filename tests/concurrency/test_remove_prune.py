@@ -12,10 +12,10 @@ from django_leasequeue.db import DatabaseNow, deletes
 from django_leasequeue.jobs import duplicates, remove
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
-from tests.callers import caller
-from tests.factories import JobFactory
-from tests.helpers import DEADLINE, in_thread, paused, run_together
-from tests.job_rows import claim, locked, row, settle_through, table
+from tests.support.callers import caller
+from tests.support.factories import JobFactory
+from tests.support.helpers import DEADLINE, in_thread, paused, run_together
+from tests.support.job_rows import claim, locked, row, settle_through, table
 from tests.tasks import add
 
 has_row_locks = pytest.mark.skipif(

@@ -9,10 +9,17 @@ from django_leasequeue.jobs import retry as retry_module
 from django_leasequeue.jobs import take_over
 from django_leasequeue.jobs.retry import _retry
 from django_leasequeue.models import Job
-from tests.callers import caller
-from tests.factories import JobFactory
-from tests.helpers import DEADLINE, failing, in_thread, paused, run_together, together
-from tests.job_rows import deadlock, isolation, lock_wait, locked, row, table
+from tests.support.callers import caller
+from tests.support.factories import JobFactory
+from tests.support.helpers import (
+    DEADLINE,
+    failing,
+    in_thread,
+    paused,
+    run_together,
+    together,
+)
+from tests.support.job_rows import deadlock, isolation, lock_wait, locked, row, table
 from tests.tasks import add
 
 has_row_locks = pytest.mark.skipif(

@@ -5,9 +5,9 @@ from django.conf import settings
 
 from django_leasequeue.jobs import retry
 from django_leasequeue.models import Job
-from tests.factories import JobFactory
-from tests.helpers import in_thread, paused
-from tests.job_rows import claim, locked, row
+from tests.support.factories import JobFactory
+from tests.support.helpers import in_thread, paused
+from tests.support.job_rows import claim, locked, row
 
 
 def run_now(*jobs):

@@ -6,10 +6,10 @@ from django.db.models import QuerySet
 
 from django_leasequeue.jobs import dispatch, scheduled
 from django_leasequeue.models import Job, Schedule
-from tests.callers import caller
-from tests.helpers import DEADLINE, paused
-from tests.job_rows import locked
-from tests.scheduling import HALF, STEP, a_schedule, nth, put
+from tests.support.callers import caller
+from tests.support.helpers import DEADLINE, paused
+from tests.support.job_rows import locked
+from tests.support.scheduling import HALF, STEP, a_schedule, nth, put
 
 HAS_ROW_LOCKS = connection.vendor != "sqlite"
 

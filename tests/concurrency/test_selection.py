@@ -8,10 +8,10 @@ from django_leasequeue.jobs import actions
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
-from tests.callers import caller
-from tests.factories import JobFactory
-from tests.helpers import in_thread, paused
-from tests.job_rows import claim, expire, locked, row
+from tests.support.callers import caller
+from tests.support.factories import JobFactory
+from tests.support.helpers import in_thread, paused
+from tests.support.job_rows import claim, expire, locked, row
 from tests.tasks import add
 
 

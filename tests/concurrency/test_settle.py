@@ -14,9 +14,16 @@ from django_leasequeue.jobs.settle import SettleResult, Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.states import Status
-from tests.factories import JobFactory
-from tests.helpers import in_thread, run_together, together
-from tests.job_rows import claim, ids, locked, outrun_by_its_lease, row, settle_through
+from tests.support.factories import JobFactory
+from tests.support.helpers import in_thread, run_together, together
+from tests.support.job_rows import (
+    claim,
+    ids,
+    locked,
+    outrun_by_its_lease,
+    row,
+    settle_through,
+)
 from tests.tasks import add
 
 has_row_locks = pytest.mark.skipif(

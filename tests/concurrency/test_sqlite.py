@@ -14,11 +14,11 @@ from django.db import connection, transaction
 from django_leasequeue.db import errors
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import RetryLater, Succeeded
-from tests.factories import JobFactory
-from tests.helpers import run_together, worker_environment
-from tests.job_rows import claim, connected_with
 from tests.models import Effect
-from tests.processes import ROOT
+from tests.support.factories import JobFactory
+from tests.support.helpers import run_together, worker_environment
+from tests.support.job_rows import claim, connected_with
+from tests.support.processes import ROOT
 from tests.tasks import add
 
 pytestmark = pytest.mark.skipif(
@@ -35,7 +35,13 @@ def claimers():
         yield [
             stack.enter_context(
                 subprocess.Popen(
-                    [sys.executable, "-W", "error", "-m", "tests.sqlite_claimer"],
+                    [
+                        sys.executable,
+                        "-W",
+                        "error",
+                        "-m",
+                        "tests.support.scripts.sqlite_claimer",
+                    ],
                     stdin=subprocess.PIPE,
                     stdout=subprocess.PIPE,
                     stderr=subprocess.PIPE,

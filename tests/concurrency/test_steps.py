@@ -8,9 +8,9 @@ from django.db import connection, transaction
 from django.db.models import F
 
 from django_leasequeue.models import Job, Step
-from tests.factories import JobFactory
-from tests.helpers import Background, run_together
-from tests.job_rows import claim
+from tests.support.factories import JobFactory
+from tests.support.helpers import Background, run_together
+from tests.support.job_rows import claim
 
 # Seconds in which another's write comes through if nothing keeps it from that.
 SOON = 0.5

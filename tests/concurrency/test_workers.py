@@ -12,9 +12,10 @@ from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker.supervisor.keeper import worker_name
-from tests import tasks, worker_tasks
-from tests.helpers import DEADLINE, eventually, run_together
-from tests.workers import SETTINGS, gate, statuses, with_worker_tasks
+from tests import tasks
+from tests.support.helpers import DEADLINE, eventually, run_together
+from tests.support.tasks import worker_tasks
+from tests.support.workers import SETTINGS, gate, statuses, with_worker_tasks
 
 # How many jobs eight processes share where rows can be locked.
 JOBS = int(os.environ.get("LEASEQUEUE_TEST_JOBS", "2000"))

@@ -3,13 +3,13 @@
 import pytest
 from django.db import connection
 
-from tests import private_server
-from tests.workers import SETTINGS
+from tests.support.databases import private_server
+from tests.support.workers import SETTINGS
 
 
 @pytest.fixture
 def worker(worker_process):
-    """Start a real worker that knows the tasks of tests.worker_tasks."""
+    """Start a real worker that knows the tasks of tests.support.tasks.worker_tasks."""
     return lambda *arguments: worker_process(*arguments, settings=SETTINGS)
 
 

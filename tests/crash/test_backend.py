@@ -4,8 +4,8 @@ import pytest
 
 pytest.importorskip("django.tasks", reason="came with Django 6.0")
 
-from tests import django_tasks as tasks
 from tests import tasks as own
+from tests.support.tasks import django_tasks as tasks
 
 
 def test_a_task_that_kills_its_process_once(worker_process, settings, tmp_path):

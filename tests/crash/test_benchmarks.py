@@ -10,7 +10,7 @@ import pytest
 from django.conf import settings
 
 from benchmarks.peers.system import load
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 
 def run(benchmark, *options, **variables):

@@ -8,10 +8,11 @@ import pytest
 from django_leasequeue.history import Kind
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
-from tests import tasks, worker_tasks
-from tests.helpers import eventually
-from tests.job_rows import locked, row
-from tests.workers import SETTINGS, with_worker_tasks
+from tests import tasks
+from tests.support.helpers import eventually
+from tests.support.job_rows import locked, row
+from tests.support.tasks import worker_tasks
+from tests.support.workers import SETTINGS, with_worker_tasks
 
 
 @pytest.fixture(autouse=True)

@@ -9,8 +9,8 @@ from django.db import OperationalError, connection
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from tests import tasks
-from tests.helpers import eventually
-from tests.job_rows import row
+from tests.support.helpers import eventually
+from tests.support.job_rows import row
 
 SESSIONS = {
     "postgresql": "SELECT pid FROM pg_stat_activity WHERE datname = current_database() "

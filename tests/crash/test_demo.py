@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from django.conf import settings
 
-from tests.helpers import DEADLINE, eventually
-from tests.processes import ROOT
+from tests.support.helpers import DEADLINE, eventually
+from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.skipif(
     settings.DATABASE != "sqlite",

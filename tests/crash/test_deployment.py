@@ -7,9 +7,9 @@ import pytest
 from django.conf import settings
 
 from django_leasequeue.models import Job
-from tests import documents
-from tests.helpers import eventually
-from tests.processes import ROOT
+from tests.support import documents
+from tests.support.helpers import eventually
+from tests.support.processes import ROOT
 from tests.tasks import add
 
 pytestmark = [

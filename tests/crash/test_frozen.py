@@ -7,11 +7,12 @@ import pytest
 
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.states import Status
-from tests import tasks, worker_tasks
-from tests.helpers import eventually
-from tests.job_rows import row
-from tests.processes import freeze, thaw
-from tests.workers import SETTINGS, end_leases, with_worker_tasks
+from tests import tasks
+from tests.support.helpers import eventually
+from tests.support.job_rows import row
+from tests.support.processes import freeze, thaw
+from tests.support.tasks import worker_tasks
+from tests.support.workers import SETTINGS, end_leases, with_worker_tasks
 
 # Renewed at every third of it.
 SHORT = {**SETTINGS, "LEASE": 6, "SAFETY_BUFFER": 1}

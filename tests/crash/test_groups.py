@@ -10,9 +10,9 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Status
 from tests import tasks
-from tests.helpers import DEADLINE, eventually
-from tests.job_rows import claim, row
-from tests.workers import with_worker_tasks
+from tests.support.helpers import DEADLINE, eventually
+from tests.support.job_rows import claim, row
+from tests.support.workers import with_worker_tasks
 
 
 @pytest.fixture(autouse=True)

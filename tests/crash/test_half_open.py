@@ -7,12 +7,13 @@ from django.db import connection
 
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
-from tests import tasks, worker_tasks
-from tests.helpers import eventually
-from tests.job_rows import row
+from tests import tasks
 from tests.models import Effect
-from tests.proxy import proxied
-from tests.workers import SETTINGS, statuses, with_worker_tasks
+from tests.support.databases.proxy import proxied
+from tests.support.helpers import eventually
+from tests.support.job_rows import row
+from tests.support.tasks import worker_tasks
+from tests.support.workers import SETTINGS, statuses, with_worker_tasks
 
 SHORT = {"LEASE": 12, "SAFETY_BUFFER": 1}
 # A statement may take 2 s, a sixth of the shortest lease (see worker.bounded), but no job is

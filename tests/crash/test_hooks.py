@@ -7,10 +7,10 @@ import pytest
 
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
-from tests import callback_tasks
-from tests.callback_tasks import SETTINGS
-from tests.helpers import DEADLINE
-from tests.job_rows import row
+from tests.support.helpers import DEADLINE
+from tests.support.job_rows import row
+from tests.support.tasks import callback_tasks
+from tests.support.tasks.callback_tasks import SETTINGS
 
 
 @pytest.fixture(autouse=True)
@@ -20,7 +20,7 @@ def known(settings):
 
 @pytest.fixture
 def worker(worker_process):
-    """Start a real worker that knows the tasks of tests.callback_tasks, and kills no slow child."""
+    """Start a real worker that knows the tasks of callback_tasks, and kills no slow child."""
     patient = {"LEASEQUEUE_TEST_GRACE": f"{DEADLINE}"}
     return lambda *arguments: worker_process(*arguments, settings=SETTINGS, env=patient)
 

@@ -9,13 +9,14 @@ import sys
 import pytest
 
 from django_leasequeue.models import Job
-from tests import stall_tasks, tasks, worker_tasks
-from tests.helpers import DEADLINE, eventually, worker_environment
-from tests.processes import ROOT
-from tests.workers import statuses, with_worker_tasks
+from tests import tasks
+from tests.support.helpers import DEADLINE, eventually, worker_environment
+from tests.support.processes import ROOT
+from tests.support.tasks import stall_tasks, worker_tasks
+from tests.support.workers import statuses, with_worker_tasks
 
 pytestmark = pytest.mark.django_db(transaction=True)
-HUNG_LOG = {"DJANGO_SETTINGS_MODULE": "tests.settings_hung_log"}
+HUNG_LOG = {"DJANGO_SETTINGS_MODULE": "tests.support.settings.hung_log"}
 IN_PROCESS = pytest.param("--in-process", marks=pytest.mark.slow)
 
 
@@ -24,7 +25,7 @@ def test_hung_handler_stops_neither_jobs_nor_the_exit(worker_process, where):
     tasks.fail.dispatch("first")
     process = worker_process(where, env=HUNG_LOG)
     process.wait_for("A log handler has not returned")
-    process.wait_for("settings_hung_log.py")
+    process.wait_for("settings/hung_log.py")
     tasks.fail.dispatch("second")
     Job.objects.dispatch_many([tasks.add.spec(n, n) for n in range(50)])
     eventually(lambda: statuses() == {"failed": 2, "succeeded": 50})
@@ -39,7 +40,10 @@ def test_hung_handler_stops_neither_jobs_nor_the_exit(worker_process, where):
 def test_supervisor_with_a_hung_handler_reports_a_stall(worker_process, tmp_path):
     """The death of the first child is an ERROR, at which the supervisor's handler hangs."""
     process = worker_process(
-        settings={"TASK_MODULES": ["tests.stall_tasks"], "STALL_TIMEOUT": 3},
+        settings={
+            "TASK_MODULES": ["tests.support.tasks.stall_tasks"],
+            "STALL_TIMEOUT": 3,
+        },
         env={**HUNG_LOG, stall_tasks.VARIABLE: str(tmp_path)},
     )
     process.wait_for("is ready")

@@ -8,10 +8,10 @@ from django.db import OperationalError, connection
 
 from django_leasequeue.states import Status
 from tests import tasks
-from tests.helpers import eventually
-from tests.job_rows import row
-from tests.proxy import proxied
-from tests.workers import SETTINGS, statuses, with_worker_tasks
+from tests.support.databases.proxy import proxied
+from tests.support.helpers import eventually
+from tests.support.job_rows import row
+from tests.support.workers import SETTINGS, statuses, with_worker_tasks
 
 
 @pytest.fixture(autouse=True)

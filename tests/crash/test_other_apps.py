@@ -9,10 +9,10 @@ from importlib.util import find_spec
 import pytest
 from django.db import connections
 
-from tests import documents
-from tests.helpers import DEADLINE, worker_environment
-from tests.processes import ROOT
-from tests.scratch_database import scratch_database
+from tests.support import documents
+from tests.support.databases.scratch_database import scratch_database
+from tests.support.helpers import DEADLINE, worker_environment
+from tests.support.processes import ROOT
 
 pytestmark = [
     pytest.mark.slow,

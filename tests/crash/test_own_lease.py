@@ -6,11 +6,11 @@ import pytest
 
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
-from tests import worker_tasks
-from tests.helpers import eventually
-from tests.job_rows import row
 from tests.models import Effect
-from tests.workers import SETTINGS, with_worker_tasks
+from tests.support.helpers import eventually
+from tests.support.job_rows import row
+from tests.support.tasks import worker_tasks
+from tests.support.workers import SETTINGS, with_worker_tasks
 
 
 @pytest.fixture(autouse=True)

@@ -9,13 +9,14 @@ from django.db import connection
 
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
-from tests import tasks, worker_tasks
-from tests.helpers import DEADLINE, eventually
-from tests.job_rows import row
-from tests.notify_listeners import holders
-from tests.workers import SETTINGS, with_worker_tasks
+from tests import tasks
+from tests.support.helpers import DEADLINE, eventually
+from tests.support.job_rows import row
+from tests.support.notify_listeners import holders
+from tests.support.tasks import worker_tasks
+from tests.support.workers import SETTINGS, with_worker_tasks
 
-WINDOWS = {"DJANGO_SETTINGS_MODULE": "tests.settings_windows"}
+WINDOWS = {"DJANGO_SETTINGS_MODULE": "tests.support.settings.windows"}
 NOTICE = "so jobs run in this process. Pass --in-process"
 
 
@@ -68,7 +69,10 @@ def test_macos_lease_runs_out_in_sleep(worker_process, tmp_path):
     process = worker_process(
         "--threads=1",
         settings={**SETTINGS, "LEASE": lease},
-        env={"DJANGO_SETTINGS_MODULE": "tests.settings_macos", "SLEPT": str(slept)},
+        env={
+            "DJANGO_SETTINGS_MODULE": "tests.support.settings.macos",
+            "SLEPT": str(slept),
+        },
     )
     eventually(lambda: "started" in words.read_text())
     children = process.children()

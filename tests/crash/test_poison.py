@@ -7,10 +7,11 @@ import pytest
 
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
-from tests import tasks, worker_tasks
-from tests.helpers import eventually
-from tests.job_rows import row
-from tests.workers import end_leases, statuses, with_worker_tasks
+from tests import tasks
+from tests.support.helpers import eventually
+from tests.support.job_rows import row
+from tests.support.tasks import worker_tasks
+from tests.support.workers import end_leases, statuses, with_worker_tasks
 
 
 @pytest.fixture(autouse=True)
@@ -63,7 +64,12 @@ def test_062_hundreds_that_were_claimed_ahead_of_it_never_notice(
     ]
     process = worker_process(
         *["--processes=1", "--threads=4", "--verbosity=0"],
-        settings={"TASK_MODULES": ["tests.worker_tasks", "tests.claim_far_ahead"]},
+        settings={
+            "TASK_MODULES": [
+                "tests.support.tasks.worker_tasks",
+                "tests.support.tasks.claim_far_ahead",
+            ]
+        },
     )
     for _ in innocent:
         announcement.wait()
@@ -138,7 +144,7 @@ def test_without_a_process_for_it_a_job_waits_until_it_is_alone(
 
 @pytest.mark.slow
 def test_153_children_that_die_at_once_are_started_ever_more_slowly(worker_process):
-    settings = {"TASK_MODULES": ["tests.dying_at_import"]}
+    settings = {"TASK_MODULES": ["tests.support.tasks.dying_at_import"]}
     process = worker_process(settings=settings)
     process.wait_for("the next one starts in 2 s")
     said = process.output.partition("the next one starts in 2 s")[0]

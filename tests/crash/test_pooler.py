@@ -12,15 +12,17 @@ from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker import database
 from django_leasequeue.worker.database import TimeLimit
-from tests import private_server, tasks, worker_tasks
-from tests.helpers import eventually, in_thread, new_connection, together
-from tests.job_rows import row
+from tests import tasks
 from tests.models import Effect
-from tests.pooler import SESSIONS, Pooler
-from tests.server_programs import ServerMissing
-from tests.task_runs import claimed, run
-from tests.time_limits import SlowStatement, manual_limit
-from tests.workers import SETTINGS, end_leases, statuses, with_worker_tasks
+from tests.support.databases import private_server
+from tests.support.databases.pooler import SESSIONS, Pooler
+from tests.support.databases.server_programs import ServerMissing
+from tests.support.helpers import eventually, in_thread, new_connection, together
+from tests.support.job_rows import row
+from tests.support.task_runs import claimed, run
+from tests.support.tasks import worker_tasks
+from tests.support.time_limits import SlowStatement, manual_limit
+from tests.support.workers import SETTINGS, end_leases, statuses, with_worker_tasks
 
 URL = "LEASEQUEUE_TEST_POSTGRES_URL"
 # Renewed after 5 s.

@@ -8,10 +8,10 @@ import sys
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Duty, Job
 from django_leasequeue.worker.child.background import Pruner
-from tests.factories import JobFactory
-from tests.helpers import eventually, worker_environment
-from tests.job_rows import table
-from tests.processes import ROOT
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually, worker_environment
+from tests.support.job_rows import table
+from tests.support.processes import ROOT
 
 DAY = 24 * 3600
 
@@ -20,7 +20,13 @@ DAY = 24 * 3600
 def pruning_process():
     """Yield a process that has pruned one step and hangs in its second."""
     process = subprocess.Popen(
-        [sys.executable, "-W", "error", "-m", "tests.interrupted_prune"],
+        [
+            sys.executable,
+            "-W",
+            "error",
+            "-m",
+            "tests.support.scripts.interrupted_prune",
+        ],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,

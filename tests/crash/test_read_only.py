@@ -11,10 +11,11 @@ from django.db import connection
 
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
-from tests import tasks, worker_tasks
-from tests.helpers import eventually
-from tests.job_rows import row
-from tests.workers import SETTINGS, statuses, with_worker_tasks
+from tests import tasks
+from tests.support.helpers import eventually
+from tests.support.job_rows import row
+from tests.support.tasks import worker_tasks
+from tests.support.workers import SETTINGS, statuses, with_worker_tasks
 
 # Told that it can be renewed no more, a run has the buffer left.
 SHORT = {**SETTINGS, "LEASE": 12, "SAFETY_BUFFER": 4}

@@ -9,9 +9,9 @@ import sys
 import pytest
 from django.conf import settings
 
-from tests import documents
-from tests.helpers import DEADLINE, eventually
-from tests.processes import ROOT
+from tests.support import documents
+from tests.support.helpers import DEADLINE, eventually
+from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.skipif(
     settings.DATABASE != "sqlite",

@@ -13,10 +13,10 @@ import pytest
 from django.db import connection
 
 from django_leasequeue.states import Status
-from tests.factories import JobFactory
-from tests.helpers import eventually
-from tests.job_rows import row
-from tests.processes import ROOT
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually
+from tests.support.job_rows import row
+from tests.support.processes import ROOT
 
 OLD = ROOT / "tests/released/0.1.0.zip"
 # One process each, since to start one takes most of the time.

@@ -3,8 +3,8 @@
 from asgiref.sync import async_to_sync
 
 from tests import tasks
-from tests.helpers import DEADLINE
-from tests.workers import SETTINGS
+from tests.support.helpers import DEADLINE
+from tests.support.workers import SETTINGS
 
 
 def test_results_of_a_worker_in_another_process(worker_process):

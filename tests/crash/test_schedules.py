@@ -7,9 +7,9 @@ import sys
 from benchmarks.ticking.schedulers import Schedulers, verdict
 from django_leasequeue import every
 from django_leasequeue.models import Job, Schedule
-from tests.helpers import DEADLINE, eventually, worker_environment
-from tests.processes import ROOT
-from tests.scheduling import HALF, SECOND, STEP, a_schedule, tick
+from tests.support.helpers import DEADLINE, eventually, worker_environment
+from tests.support.processes import ROOT
+from tests.support.scheduling import HALF, SECOND, STEP, a_schedule, tick
 
 
 def test_130_one_job_of_each_tick_whichever_worker_is_killed():

@@ -8,11 +8,12 @@ import pytest
 
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.states import Status
-from tests import tasks, worker_tasks
-from tests.helpers import eventually
-from tests.job_rows import expire, row
+from tests import tasks
 from tests.models import Effect
-from tests.workers import end_leases, with_worker_tasks
+from tests.support.helpers import eventually
+from tests.support.job_rows import expire, row
+from tests.support.tasks import worker_tasks
+from tests.support.workers import end_leases, with_worker_tasks
 
 
 @pytest.fixture(autouse=True)

@@ -10,16 +10,19 @@ from pathlib import Path
 import pytest
 
 from django_leasequeue.states import Status
-from tests import tasks, worker_tasks
-from tests.helpers import eventually
-from tests.job_rows import row
-from tests.workers import SETTINGS, statuses, with_worker_tasks
+from tests import tasks
+from tests.support.helpers import eventually
+from tests.support.job_rows import row
+from tests.support.tasks import worker_tasks
+from tests.support.workers import SETTINGS, statuses, with_worker_tasks
 
 # Longer than any test: a worker that ends before has not waited for it.
 PATIENT = "--shutdown-timeout=600"
 HASTY = "--shutdown-timeout=0.2"
 # With a module that ignores SIGTERM.
-DEAF = {"TASK_MODULES": [*SETTINGS["TASK_MODULES"], "tests.sigterm_ignored"]}
+DEAF = {
+    "TASK_MODULES": [*SETTINGS["TASK_MODULES"], "tests.support.tasks.sigterm_ignored"]
+}
 
 
 @pytest.fixture(autouse=True)
@@ -64,7 +67,7 @@ def test_spans_are_exported_though_a_job_outlasts_the_stop(
     worker_process, announcement
 ):
     tasks.announce_then_wait.dispatch(announcement.path)
-    modules = [*SETTINGS["TASK_MODULES"], "tests.batched_spans"]
+    modules = [*SETTINGS["TASK_MODULES"], "tests.support.tasks.batched_spans"]
     process = worker_process(HASTY, settings={"TRACING": True, "TASK_MODULES": modules})
     announcement.wait()
     process.send(signal.SIGTERM)

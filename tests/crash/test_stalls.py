@@ -8,13 +8,14 @@ import pytest
 from django_leasequeue.models import Queue, Worker
 from django_leasequeue.monitoring import Limits, health
 from django_leasequeue.states import Status
-from tests import stall_tasks, tasks
-from tests.helpers import eventually
-from tests.job_rows import row
-from tests.processes import freeze, thaw
-from tests.workers import with_worker_tasks
+from tests import tasks
+from tests.support.helpers import eventually
+from tests.support.job_rows import row
+from tests.support.processes import freeze, thaw
+from tests.support.tasks import stall_tasks
+from tests.support.workers import with_worker_tasks
 
-SETTINGS = {"TASK_MODULES": ["tests.stall_tasks"], "STALL_TIMEOUT": 3}
+SETTINGS = {"TASK_MODULES": ["tests.support.tasks.stall_tasks"], "STALL_TIMEOUT": 3}
 SETTLER, LOOP = "leasequeue-settler", "MainThread"
 
 

@@ -8,11 +8,11 @@ from django.db import connection
 
 from django_leasequeue.models import Job, Step
 from django_leasequeue.states import Status
-from tests import worker_tasks
-from tests.helpers import eventually
-from tests.job_rows import row
-from tests.processes import freeze, thaw
-from tests.workers import SETTINGS, end_leases, with_worker_tasks
+from tests.support.helpers import eventually
+from tests.support.job_rows import row
+from tests.support.processes import freeze, thaw
+from tests.support.tasks import worker_tasks
+from tests.support.workers import SETTINGS, end_leases, with_worker_tasks
 
 KINDS = ["take_two_steps", "atake_two_steps"]
 

@@ -13,12 +13,13 @@ from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.supervisor import killed_runs
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
 from django_leasequeue.worker.threads import Level
-from tests import tasks, timeout_tasks, worker_tasks
-from tests.helpers import DEADLINE, eventually, in_thread, worker_environment
-from tests.job_rows import row
-from tests.time_limits import SlowStatement
-from tests.timeout_tasks import SETTINGS
-from tests.workers import gate, options, statuses
+from tests import tasks
+from tests.support.helpers import DEADLINE, eventually, in_thread, worker_environment
+from tests.support.job_rows import row
+from tests.support.tasks import timeout_tasks, worker_tasks
+from tests.support.tasks.timeout_tasks import SETTINGS
+from tests.support.time_limits import SlowStatement
+from tests.support.workers import gate, options, statuses
 
 # What can't be stopped by an exception.
 STUBBORN = [
@@ -40,7 +41,7 @@ def known(settings):
 
 @pytest.fixture
 def worker(worker_process):
-    """Start a real worker that knows the tasks of tests.timeout_tasks."""
+    """Start a real worker that knows the tasks of tests.support.tasks.timeout_tasks."""
     return lambda *arguments, **more: worker_process(
         *arguments, settings=SETTINGS, **more
     )
@@ -98,7 +99,9 @@ def test_an_interrupted_child_is_replaced_while_its_other_job_finishes(
         process = worker("--threads=2", "--shutdown-timeout=0", "--drain", env=PATIENT)
         child = pid_of(announcement.wait())
         values = assert_timed_out(job)
-        assert "tests/timeout_tasks.py" in values["errors"][0]["traceback"]
+        assert (
+            "tests/support/tasks/timeout_tasks.py" in values["errors"][0]["traceback"]
+        )
         assert "killed" not in values["errors"][0]["message"]
         after = tasks.announce_then_wait.dispatch(announcement.path).job
         assert int(announcement.wait()) != child
@@ -132,7 +135,7 @@ def test_a_child_goes_on_after_a_cancelled_coroutine(worker, announcement):
     process = worker("--threads=1", "--async-tasks=1", env=PATIENT)
     child = pid_of(announcement.wait())
     values = assert_timed_out(job)
-    assert "tests/timeout_tasks.py" in values["errors"][0]["traceback"]
+    assert "tests/support/tasks/timeout_tasks.py" in values["errors"][0]["traceback"]
     assert "killed" not in values["errors"][0]["message"]
     after = tasks.announce_then_wait.dispatch(announcement.path).job
     assert int(announcement.wait()) == child

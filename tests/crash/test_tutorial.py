@@ -20,9 +20,9 @@ from urllib.request import HTTPCookieProcessor, build_opener
 import pytest
 from django.conf import settings
 
-from tests.helpers import DEADLINE, eventually
-from tests.processes import ROOT
-from tests.servers import free_port
+from tests.support.databases.servers import free_port
+from tests.support.helpers import DEADLINE, eventually
+from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.skipif(
     settings.DATABASE != "sqlite", reason="Its project is on SQLite"

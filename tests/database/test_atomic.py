@@ -32,11 +32,11 @@ from django_leasequeue.outcomes import (
 )
 from django_leasequeue.states import Status
 from django_leasequeue.worker.run import atomic
-from tests.factories import JobFactory
-from tests.helpers import failing, in_thread, new_connection, worker_environment
-from tests.job_rows import connection_lost, deadlock
 from tests.models import Effect
-from tests.task_runs import NAME, claim, context_of, registered
+from tests.support.factories import JobFactory
+from tests.support.helpers import failing, in_thread, new_connection, worker_environment
+from tests.support.job_rows import connection_lost, deadlock
+from tests.support.task_runs import NAME, claim, context_of, registered
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -478,7 +478,7 @@ SCRIPT = """
     django.setup()
     from django_leasequeue.models.job import Job
     from django_leasequeue.worker.run import atomic
-    from tests.task_runs import claim, context_of, registered
+    from tests.support.task_runs import claim, context_of, registered
     from tests.models import Effect
 
     def task():

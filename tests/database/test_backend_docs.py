@@ -14,9 +14,9 @@ from django.tasks import task_backends
 from django_leasequeue.backend.task import BACKEND_OPTIONS, JOB_OPTIONS, TASK_OPTIONS
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
-from tests import documents
-from tests.job_rows import claim
-from tests.processes import ROOT
+from tests.support import documents
+from tests.support.job_rows import claim
+from tests.support.processes import ROOT
 
 TEXT = (ROOT / "docs/backend.md").read_text()
 

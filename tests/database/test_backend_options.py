@@ -20,9 +20,9 @@ from django_leasequeue.exceptions import DedupConflict, UnknownTask
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import run_jobs
-from tests import django_tasks as tasks
-from tests.factories import JobFactory
-from tests.job_rows import claim, temporary_task
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, temporary_task
+from tests.support.tasks import django_tasks as tasks
 
 OURS = "django_leasequeue.backend.LeaseQueueBackend"
 # Django 6.0 takes no options in the decorator.
@@ -304,7 +304,7 @@ def test_dispatch_of_such_a_task():
     job, outcome = Job.objects.dispatch(tasks.send_mail, ["ann"], delay=60)
     assert outcome == "added"
     assert (job.queue, job.priority) == ("mail", 7)
-    assert job.task == "tests.django_tasks.send_mail"
+    assert job.task == "tests.support.tasks.django_tasks.send_mail"
     result = tasks.send_mail.get_result(str(job.pk))
     assert result.args == ["ann"]
     assert result.task.run_after > result.enqueued_at
@@ -313,7 +313,7 @@ def test_dispatch_of_such_a_task():
 def test_dispatch_of_what_using_returns():
     made = tasks.answer.using(priority=3, queue_name="x", max_attempts=2, dedup="d")
     [(job, _), (other, _)] = Job.objects.dispatch_many(
-        [JobSpec(made), JobSpec("tests.django_tasks.answer")]
+        [JobSpec(made), JobSpec("tests.support.tasks.django_tasks.answer")]
     )
     assert (job.priority, job.queue, job.max_attempts, job.dedup_id) == (3, "x", 2, "d")
     assert (other.priority, other.queue) == (0, "default")
@@ -345,7 +345,7 @@ def test_results_of_the_packages_own_tasks():
 
 
 def test_the_context_of_the_packages_own_tasks_has_no_result():
-    from tests.task_runs import claimed, context_of
+    from tests.support.task_runs import claimed, context_of
 
     context = context_of(claimed(id=7))
     assert not hasattr(context, "task_result")

@@ -33,13 +33,13 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.run import callbacks
-from tests import django_tasks as tasks
 from tests import tasks as own
-from tests import worker_tasks
-from tests.factories import JobFactory
-from tests.job_rows import claim
 from tests.models import Effect
-from tests.workers import end_leases
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim
+from tests.support.tasks import django_tasks as tasks
+from tests.support.tasks import worker_tasks
+from tests.support.workers import end_leases
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

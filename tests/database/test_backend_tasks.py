@@ -1,6 +1,6 @@
 """django.tasks with this backend: what Django's own tests of its task API expect of one.
 
-Which of those each test stands for is in tests/django_suite.py. They need no worker.
+Which of those each test stands for is in tests/support/django_suite.py. They need no worker.
 """
 
 import dataclasses
@@ -28,7 +28,7 @@ from django.utils.module_loading import import_string
 
 from django_leasequeue.backend import LeaseQueueBackend, LeaseTask, results
 from django_leasequeue.models import Job
-from tests import django_tasks as tasks
+from tests.support.tasks import django_tasks as tasks
 
 OURS = "django_leasequeue.backend.LeaseQueueBackend"
 IMMEDIATE = "django.tasks.backends.immediate.ImmediateBackend"
@@ -97,7 +97,7 @@ def test_the_decorator_makes_tasks_of_ours(one):
 def test_name_and_path():
     assert (tasks.answer.name, tasks.answer_soon.name) == ("answer", "answer_soon")
     for one in (tasks.answer, tasks.answer_soon):
-        assert one.module_path == f"tests.django_tasks.{one.name}"
+        assert one.module_path == f"tests.support.tasks.django_tasks.{one.name}"
         assert import_string(one.module_path) is one
 
 

@@ -15,11 +15,11 @@ from django_leasequeue.worker.child.background import DutyLease, Pruner
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
 from django_leasequeue.worker.threads import Level
-from tests.factories import JobFactory
-from tests.helpers import eventually, in_thread, together
-from tests.job_rows import row
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually, in_thread, together
+from tests.support.job_rows import row
+from tests.support.workers import options
 from tests.tasks import add
-from tests.workers import options
 
 pytestmark = pytest.mark.django_db(transaction=True)
 DAY = 24 * 3600

@@ -18,11 +18,11 @@ from django_leasequeue.states import Status
 from django_leasequeue.worker import threads
 from django_leasequeue.worker.run import atomic, callbacks
 from django_leasequeue.worker.threads import Level
-from tests.executor import Working
-from tests.factories import JobFactory
-from tests.helpers import eventually
-from tests.job_rows import claim, deadlock, row, temporary_task
-from tests.workers import end_leases
+from tests.support.executor import Working
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually
+from tests.support.job_rows import claim, deadlock, row, temporary_task
+from tests.support.workers import end_leases
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -12,7 +12,7 @@ from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Released, RetryLater, Snoozed, Succeeded
 from django_leasequeue.states import Status
-from tests.factories import JobFactory
+from tests.support.factories import JobFactory
 from tests.tasks import add
 
 ERROR = {"exception_class": "builtins.ValueError", "message": "as asked"}

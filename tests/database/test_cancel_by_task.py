@@ -14,7 +14,7 @@ from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.signals import job_settled
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.redaction import HIDDEN
-from tests.job_rows import claim, row, statements, temporary_task
+from tests.support.job_rows import claim, row, statements, temporary_task
 
 pytestmark = pytest.mark.django_db(transaction=True)
 REASON = "The order was withdrawn."

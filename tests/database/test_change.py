@@ -15,8 +15,8 @@ from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs import actions, change, changes
 from django_leasequeue.models import Job
 from tests.admin.pages import step_of
-from tests.factories import JobFactory
-from tests.job_rows import (
+from tests.support.factories import JobFactory
+from tests.support.job_rows import (
     claim,
     ending_after,
     ids,

@@ -8,7 +8,7 @@ from django_leasequeue import Concurrency, Dedup, Rate
 from django_leasequeue.concurrency import lines
 from django_leasequeue.models import Job, Queue, WaitingLine
 from django_leasequeue.testing import moving_clock
-from tests.job_rows import claim, ids
+from tests.support.job_rows import claim, ids
 from tests.tasks import add
 
 HOUR = 3600

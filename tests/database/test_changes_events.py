@@ -8,8 +8,8 @@ from django_leasequeue import Concurrency, dispatched_by
 from django_leasequeue.jobs import cancel, changes
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Released, Succeeded
-from tests.factories import JobFactory
-from tests.job_rows import claim, row, temporary_task
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, row, temporary_task
 
 pytestmark = pytest.mark.django_db(transaction=True)
 NOON = datetime(2026, 7, 1, 12, tzinfo=UTC)

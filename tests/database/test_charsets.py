@@ -8,8 +8,8 @@ from django.db import DatabaseError
 
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
-from tests.job_rows import row
-from tests.scratch_database import scratch_database
+from tests.support.databases.scratch_database import scratch_database
+from tests.support.job_rows import row
 from tests.tasks import add
 
 pytestmark = [

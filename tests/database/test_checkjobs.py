@@ -16,8 +16,8 @@ from django_leasequeue.models import Schedule
 from django_leasequeue.monitoring import figures
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.database import TimeLimit
-from tests.factories import JobFactory, make_worker
-from tests.helpers import failing
+from tests.support.factories import JobFactory, make_worker
+from tests.support.helpers import failing
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
 

@@ -18,11 +18,11 @@ from django_leasequeue.checks.databases import from_columns, from_server
 from django_leasequeue.models import GroupWait, Queue
 from django_leasequeue.states import Blocked
 from django_leasequeue.tasks import registry
-from tests.factories import JobFactory
-from tests.helpers import new_connection
-from tests.job_rows import temporary_task
 from tests.models import Effect
-from tests.processes import ROOT
+from tests.support.factories import JobFactory
+from tests.support.helpers import new_connection
+from tests.support.job_rows import temporary_task
+from tests.support.processes import ROOT
 
 # The name of this app's last migration.
 LAST = max(f.stem for f in ROOT.glob("django_leasequeue/migrations/0*.py"))

@@ -17,9 +17,9 @@ from django_leasequeue.models import Job, Queue, WaitingLine
 from django_leasequeue.outcomes import Failed, Released, RetryLater, Snoozed, Succeeded
 from django_leasequeue.states import Status
 from django_leasequeue.testing import moving_clock
-from tests.factories import JobFactory
-from tests.helpers import failing
-from tests.job_rows import (
+from tests.support.factories import JobFactory
+from tests.support.helpers import failing
+from tests.support.job_rows import (
     WORKER,
     claim,
     connection_lost,

@@ -12,10 +12,10 @@ from django_leasequeue.worker.child import claimer as claimer_module
 from django_leasequeue.worker.child.claimer import Claimer
 from django_leasequeue.worker.database import DatabaseReach
 from django_leasequeue.worker.threads import Wakeup
-from tests.factories import JobFactory
-from tests.helpers import failing
-from tests.job_rows import row, statements, unwritable
-from tests.workers import options
+from tests.support.factories import JobFactory
+from tests.support.helpers import failing
+from tests.support.job_rows import row, statements, unwritable
+from tests.support.workers import options
 
 QUERYSET = type(Job.objects.none())
 

@@ -13,11 +13,11 @@ from django_leasequeue.worker import database
 from django_leasequeue.worker.child.claimer import Claimer
 from django_leasequeue.worker.database import DatabaseReach
 from django_leasequeue.worker.threads import Wakeup
-from tests.callers import caller
-from tests.factories import JobFactory
-from tests.helpers import eventually
-from tests.job_rows import connection_lost, locked, row, statements
-from tests.workers import options
+from tests.support.callers import caller
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually
+from tests.support.job_rows import connection_lost, locked, row, statements
+from tests.support.workers import options
 
 pytestmark = pytest.mark.django_db(transaction=True)
 QUERYSET = type(Job.objects.none())

@@ -11,9 +11,9 @@ from django.conf import settings
 
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import run_jobs
-from tests import documents
-from tests.job_rows import temporary_task
-from tests.processes import ROOT
+from tests.support import documents
+from tests.support.job_rows import temporary_task
+from tests.support.processes import ROOT
 
 pytestmark = [
     pytest.mark.django_db,

@@ -20,11 +20,11 @@ from django_leasequeue.outcomes import (
     Succeeded,
 )
 from django_leasequeue.states import Status
-from tests.factories import JobFactory
-from tests.helpers import eventually
-from tests.job_rows import WORKER, claim, ids, row, statements, temporary_task
-from tests.token_guard import guarded
-from tests.workers import end_leases
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually
+from tests.support.job_rows import WORKER, claim, ids, row, statements, temporary_task
+from tests.support.token_guard import guarded
+from tests.support.workers import end_leases
 
 MINUTE = dt.timedelta(minutes=1)
 ERROR = {"message": "as asked"}

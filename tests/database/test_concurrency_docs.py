@@ -7,9 +7,9 @@ import pytest
 from django_leasequeue.conf import conf
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
-from tests import documents
-from tests.job_rows import claim, row
-from tests.processes import ROOT
+from tests.support import documents
+from tests.support.job_rows import claim, row
+from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -14,9 +14,9 @@ from django_leasequeue.worker.run.connection_threads import (
     ConnectionThreads,
     CoroutineConnections,
 )
-from tests.helpers import DEADLINE, eventually
 from tests.models import Effect
-from tests.task_runs import claimed, context_of, registered
+from tests.support.helpers import DEADLINE, eventually
+from tests.support.task_runs import claimed, context_of, registered
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

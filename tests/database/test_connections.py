@@ -25,9 +25,9 @@ from django_leasequeue.outcomes import Failed, RetryLater, Snoozed, Succeeded
 from django_leasequeue.worker.database import DatabaseReach
 from django_leasequeue.worker.run import sessions
 from django_leasequeue.worker.run.connections import JobConnections
-from tests.helpers import eventually, failing, in_thread, together
 from tests.models import Effect
-from tests.task_runs import arun, run
+from tests.support.helpers import eventually, failing, in_thread, together
+from tests.support.task_runs import arun, run
 
 # Connections as a worker's threads have them: in autocommit, not in a test's transaction.
 pytestmark = pytest.mark.django_db(transaction=True)

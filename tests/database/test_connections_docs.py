@@ -8,8 +8,9 @@ from django.db import router, transaction
 from django.db.utils import ConnectionHandler
 
 from django_leasequeue.models import Job
-from tests import documents, tasks
-from tests.processes import ROOT
+from tests import tasks
+from tests.support import documents
+from tests.support.processes import ROOT
 
 TEXT = (ROOT / "docs/databases.md").read_text()
 SQLITE, POOL, PREPARED, ROUTER = documents.blocks("python", TEXT)

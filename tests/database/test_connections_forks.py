@@ -15,8 +15,16 @@ from django_leasequeue.signals import job_settled, job_started
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.run import atomic, callbacks, runner
 from django_leasequeue.worker.run.callbacks import call_all
-from tests.factories import JobFactory
-from tests.task_runs import NAME, arun, claim, claimed, context_of, registered, run
+from tests.support.factories import JobFactory
+from tests.support.task_runs import (
+    NAME,
+    arun,
+    claim,
+    claimed,
+    context_of,
+    registered,
+    run,
+)
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),

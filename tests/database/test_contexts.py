@@ -11,9 +11,9 @@ from django_leasequeue import every
 from django_leasequeue.signals import before_schedule, job_started
 from django_leasequeue.testing import run_jobs
 from django_leasequeue.worker.child.scheduler import Scheduler
-from tests.executor import Working
-from tests.job_rows import temporary_task
-from tests.scheduling import LONG, a_schedule
+from tests.support.executor import Working
+from tests.support.job_rows import temporary_task
+from tests.support.scheduling import LONG, a_schedule
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -8,9 +8,9 @@ from django_leasequeue import Dedup, Retry, Snooze
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Released, Succeeded
 from django_leasequeue.testing import run_jobs, simulate_crash
-from tests.factories import JobFactory
-from tests.job_rows import claim, temporary_task
-from tests.task_runs import claimed, context_of
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, temporary_task
+from tests.support.task_runs import claimed, context_of
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db

@@ -10,7 +10,7 @@ import pytest
 from django.core.management import call_command
 from django.db import connection
 
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 from tests.tasks import add
 
 TEXT = (ROOT / "CONTRIBUTING.md").read_text()

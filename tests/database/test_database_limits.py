@@ -14,9 +14,9 @@ from django_leasequeue.checks.databases import from_server
 from django_leasequeue.models import Job
 from django_leasequeue.worker import database
 from django_leasequeue.worker.database import TimeLimit
-from tests.factories import JobFactory
-from tests.helpers import eventually, in_thread
-from tests.job_rows import claim, statements
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually, in_thread
+from tests.support.job_rows import claim, statements
 
 pytestmark = pytest.mark.django_db(transaction=True)
 SLEEP = {"postgresql": "SELECT pg_sleep(600)", "mysql": "SELECT SLEEP(600)"}

@@ -8,8 +8,8 @@ from django_leasequeue import Dedup
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, RetryLater, Succeeded
-from tests.factories import JobFactory
-from tests.job_rows import claim, row, table
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, row, table
 from tests.tasks import add
 
 ERROR = {"exception_class": "builtins.ValueError", "message": "as asked"}

@@ -9,9 +9,9 @@ from django.db.migrations.executor import MigrationExecutor
 
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
-from tests import documents
-from tests.factories import JobFactory
-from tests.scratch_database import scratch_database
+from tests.support import documents
+from tests.support.databases.scratch_database import scratch_database
+from tests.support.factories import JobFactory
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"], transaction=True)
 

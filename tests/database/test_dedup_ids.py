@@ -11,7 +11,7 @@ from django_leasequeue import Dedup
 from django_leasequeue.dedup import MAX_LENGTH
 from django_leasequeue.jobs import duplicates
 from django_leasequeue.models import Job
-from tests.job_rows import claim, row, temporary_task
+from tests.support.job_rows import claim, row, temporary_task
 from tests.tasks import add
 
 

@@ -13,11 +13,11 @@ from django_leasequeue import Dedup, jobs
 from django_leasequeue.exceptions import DispatchConflict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
-from tests import documents
-from tests.callers import caller
-from tests.helpers import DEADLINE, together
-from tests.job_rows import claim, row
 from tests.models import Effect
+from tests.support import documents
+from tests.support.callers import caller
+from tests.support.helpers import DEADLINE, together
+from tests.support.job_rows import claim, row
 from tests.tasks import add, record_run
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -12,8 +12,8 @@ from django.db import transaction
 from django_leasequeue import Concurrency, Dedup
 from django_leasequeue.jobs import dispatch, insert
 from django_leasequeue.models import Job
-from tests.factories import JobFactory
-from tests.job_rows import statements, table
+from tests.support.factories import JobFactory
+from tests.support.job_rows import statements, table
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)

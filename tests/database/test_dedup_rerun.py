@@ -16,7 +16,7 @@ from django_leasequeue.outcomes import (
     Snoozed,
     Succeeded,
 )
-from tests.job_rows import claim, row
+from tests.support.job_rows import claim, row
 from tests.tasks import add
 
 ERROR = {"exception_class": "builtins.ValueError", "message": "as asked"}

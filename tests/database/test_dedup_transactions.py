@@ -27,11 +27,12 @@ from django_leasequeue.jobs import duplicates
 from django_leasequeue.jobs.dispatch import find
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
-from tests import documents
-from tests.callers import caller
-from tests.factories import JobFactory
-from tests.helpers import failing
-from tests.job_rows import (
+from tests.models import Effect
+from tests.support import documents
+from tests.support.callers import caller
+from tests.support.factories import JobFactory
+from tests.support.helpers import failing
+from tests.support.job_rows import (
     claim,
     connected_with,
     connection_lost,
@@ -40,7 +41,6 @@ from tests.job_rows import (
     table,
     time_of_reruns,
 )
-from tests.models import Effect
 from tests.tasks import add, record_run
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -13,8 +13,8 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.testing import run_jobs
 from django_leasequeue.testing.clock import moving_clock
-from tests.helpers import failing
-from tests.job_rows import claim, lock_wait, row, temporary_task
+from tests.support.helpers import failing
+from tests.support.job_rows import claim, lock_wait, row, temporary_task
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)

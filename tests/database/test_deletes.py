@@ -10,8 +10,8 @@ from django.db.models.signals import post_delete, pre_delete
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
-from tests.factories import JobFactory
-from tests.job_rows import claim, row, table
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, row, table
 
 pytestmark = pytest.mark.django_db(transaction=True)
 DAY = 24 * 3600

@@ -19,9 +19,9 @@ from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import serialization
-from tests.factories import JobFactory
-from tests.job_rows import claim, ids, row, statements, table, temporary_task
 from tests.models import Effect
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, ids, row, statements, table, temporary_task
 from tests.tasks import add
 
 on_both = pytest.mark.django_db(transaction=True, databases=["default", "other"])

@@ -10,8 +10,8 @@ from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import DedupConflict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Failed, RetryLater, Succeeded
-from tests.factories import JobFactory
-from tests.job_rows import claim, row, table, temporary_task
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, row, table, temporary_task
 from tests.tasks import add, record_effect
 
 

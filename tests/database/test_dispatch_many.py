@@ -19,9 +19,10 @@ from django_leasequeue.exceptions import DedupConflict
 from django_leasequeue.jobs import insert
 from django_leasequeue.models.job import Dependency, Expiry, GroupWait, Job
 from django_leasequeue.outcomes import Succeeded
-from tests.factories import JobFactory
-from tests.helpers import failing
-from tests.job_rows import (
+from tests.models import Effect
+from tests.support.factories import JobFactory
+from tests.support.helpers import failing
+from tests.support.job_rows import (
     claim,
     connection_lost,
     deadlock,
@@ -33,7 +34,6 @@ from tests.job_rows import (
     table,
     temporary_task,
 )
-from tests.models import Effect
 from tests.tasks import add, record_effect
 
 MANY = 10_000

@@ -5,9 +5,10 @@ from django.db import DatabaseError, IntegrityError, connection, transaction
 
 from django_leasequeue import db
 from django_leasequeue.models import Job
-from tests.factories import JobFactory
-from tests.helpers import failing, in_thread
-from tests.job_rows import (
+from tests.models import Effect
+from tests.support.factories import JobFactory
+from tests.support.helpers import failing, in_thread
+from tests.support.job_rows import (
     claim,
     connection_lost,
     deadlock,
@@ -17,7 +18,6 @@ from tests.job_rows import (
     statements,
     table,
 )
-from tests.models import Effect
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])

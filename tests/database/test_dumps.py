@@ -21,8 +21,8 @@ from django_leasequeue.models import (
 from django_leasequeue.models.job import Expiry
 from django_leasequeue.models.schedule import Declaration
 from django_leasequeue.monitoring import runs
-from tests.factories import JobFactory, make_worker
-from tests.scheduling import a_schedule
+from tests.support.factories import JobFactory, make_worker
+from tests.support.scheduling import a_schedule
 
 MODELS = [*apps.get_app_config("leasequeue").get_models()]
 

@@ -12,7 +12,7 @@ from django.db import transaction
 from django_leasequeue import Dedup
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
-from tests import documents
+from tests.support import documents
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)

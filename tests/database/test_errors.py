@@ -18,9 +18,15 @@ from django_leasequeue import db
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.db.errors import in_transaction, is_lock_wait, retry_if
 from django_leasequeue.models import Job
-from tests.factories import JobFactory
-from tests.helpers import DEADLINE, eventually, in_thread, new_connection, together
-from tests.job_rows import connection_lost, deadlock, time_of_reruns
+from tests.support.factories import JobFactory
+from tests.support.helpers import (
+    DEADLINE,
+    eventually,
+    in_thread,
+    new_connection,
+    together,
+)
+from tests.support.job_rows import connection_lost, deadlock, time_of_reruns
 
 transactional = pytest.mark.django_db(transaction=True)
 

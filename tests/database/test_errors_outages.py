@@ -4,7 +4,7 @@ import pytest
 from django.db import Error, connection, transaction
 
 from django_leasequeue import db
-from tests.helpers import new_connection
+from tests.support.helpers import new_connection
 
 
 def caught(call, *args):

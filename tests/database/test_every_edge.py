@@ -20,8 +20,8 @@ from django_leasequeue.outcomes import (
     Succeeded,
 )
 from django_leasequeue.states import TRANSITIONS, Status
-from tests.factories import JobFactory
-from tests.job_rows import claim, ids, table
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, ids, table
 
 TOKEN = uuid.UUID(int=7)
 MINUTE = dt.timedelta(minutes=1)

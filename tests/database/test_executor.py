@@ -20,13 +20,14 @@ from django_leasequeue.worker import options
 from django_leasequeue.worker.child import claimer, executor
 from django_leasequeue.worker.run import atomic, runner
 from django_leasequeue.worker.threads import Level
-from tests import tasks, worker_tasks
-from tests.executor import Working
-from tests.factories import JobFactory
-from tests.helpers import eventually, paused
-from tests.job_rows import row, temporary_task
+from tests import tasks
 from tests.models import Effect
-from tests.workers import end_leases, with_worker_tasks
+from tests.support.executor import Working
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually, paused
+from tests.support.job_rows import row, temporary_task
+from tests.support.tasks import worker_tasks
+from tests.support.workers import end_leases, with_worker_tasks
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

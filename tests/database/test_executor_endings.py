@@ -18,12 +18,12 @@ from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
 from django_leasequeue.worker.run import atomic
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
-from tests.executor import Working
-from tests.factories import JobFactory
-from tests.helpers import DEADLINE, eventually, paused
-from tests.job_rows import claim, row, temporary_task
-from tests.task_runs import context_of
-from tests.workers import options
+from tests.support.executor import Working
+from tests.support.factories import JobFactory
+from tests.support.helpers import DEADLINE, eventually, paused
+from tests.support.job_rows import claim, row, temporary_task
+from tests.support.task_runs import context_of
+from tests.support.workers import options
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

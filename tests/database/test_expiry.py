@@ -21,11 +21,11 @@ from django_leasequeue.worker import in_process
 from django_leasequeue.worker.child.claimer import Claimer
 from django_leasequeue.worker.database import DatabaseReach, lift_time_limit
 from django_leasequeue.worker.supervisor.lease_table import OrphanedJobs
-from tests.executor import Working
-from tests.factories import JobFactory
-from tests.job_rows import claim, expire, ids, row, statements, temporary_task
+from tests.support.executor import Working
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, expire, ids, row, statements, temporary_task
+from tests.support.workers import options
 from tests.tasks import add
-from tests.workers import options
 
 pytestmark = pytest.mark.django_db
 commits = pytest.mark.django_db(transaction=True)

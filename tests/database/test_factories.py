@@ -4,8 +4,8 @@ import pytest
 from django.db import connections
 
 from django_leasequeue.models import Job
-from tests.factories import JobFactory
-from tests.helpers import worker_environment
+from tests.support.factories import JobFactory
+from tests.support.helpers import worker_environment
 
 TRAITS = ["leased", "expired", "succeeded", "failed", "cancelled", "keyed", "scheduled"]
 

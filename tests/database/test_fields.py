@@ -22,9 +22,9 @@ from django_leasequeue.fields import BrokenJSON, UTCDateTimeField
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import RetryLater
-from tests.factories import JobFactory
-from tests.helpers import eventually
-from tests.job_rows import claim
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually
+from tests.support.job_rows import claim
 from tests.tasks import add
 
 ST_JOHNS = ZoneInfo("America/St_Johns")

@@ -16,8 +16,15 @@ from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import run_jobs
 from django_leasequeue.worker.child import background
-from tests.factories import JobFactory
-from tests.job_rows import claim, ending_after, ids, row, statements, temporary_task
+from tests.support.factories import JobFactory
+from tests.support.job_rows import (
+    claim,
+    ending_after,
+    ids,
+    row,
+    statements,
+    temporary_task,
+)
 from tests.tasks import add, fail
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -504,9 +511,9 @@ def test_the_command_line():
 
 def test_a_stranger_with_the_id_of_an_enqueued_result_is_not_followed(settings):
     pytest.importorskip("django.tasks")
-    from tests.django_tasks import answer
+    from tests.support.tasks.django_tasks import answer
 
-    settings.LEASEQUEUE = {"TASK_MODULES": ["tests.django_tasks"]}
+    settings.LEASEQUEUE = {"TASK_MODULES": ["tests.support.tasks.django_tasks"]}
     result = answer.enqueue()
     follow(result)
     Job.objects.filter(pk=result.id).update(nonce=-1)

@@ -12,10 +12,10 @@ from django_leasequeue.jobs.groups import GroupCheck, GroupState
 from django_leasequeue.models import GroupWait, Job
 from django_leasequeue.outcomes import Failed, RetryLater, Succeeded
 from django_leasequeue.states import Blocked
-from tests.factories import JobFactory
-from tests.job_rows import claim, ids, locked, row, statements
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, ids, locked, row, statements
+from tests.support.token_guard import guarded
 from tests.tasks import add
-from tests.token_guard import guarded
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

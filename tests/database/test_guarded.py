@@ -18,9 +18,9 @@ from django_leasequeue.outcomes import (
     Succeeded,
 )
 from django_leasequeue.states import Status
-from tests.factories import JobFactory
-from tests.job_rows import claim, row
-from tests.token_guard import UnguardedWrite, guarded, problem
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, row
+from tests.support.token_guard import UnguardedWrite, guarded, problem
 
 SPENT = {"round": 1, "seconds": 1, "attempt": 1}
 ERROR = {"exception_class": "builtins.ValueError", "message": "no", "at": "now"}

@@ -18,9 +18,9 @@ from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import RetryLater, Snoozed, Succeeded
 from django_leasequeue.testing import run_jobs
 from tests.admin.pages import step_of
-from tests.factories import JobFactory
-from tests.job_rows import WORKER, claim, temporary_task
-from tests.scheduling import HALF, STEP, a_schedule, tick
+from tests.support.factories import JobFactory
+from tests.support.job_rows import WORKER, claim, temporary_task
+from tests.support.scheduling import HALF, STEP, a_schedule, tick
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -14,7 +14,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.signals import job_settled
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
-from tests import documents
+from tests.support import documents
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -48,7 +48,7 @@ def test_the_snippets(module, settings, capsys):
         exec(code, vars(module))
     settings.LEASEQUEUE = {
         "MIDDLEWARE": [f"{module.__name__}.timed"],
-        "TASK_MODULES": ["tests.worker_tasks"],
+        "TASK_MODULES": ["tests.support.tasks.worker_tasks"],
     }
     job = module.import_prices.dispatch("acme").job
     assert drain() is None

@@ -5,8 +5,8 @@ import pytest
 from django_leasequeue.exceptions import JobGone, RetryRefused
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
-from tests.factories import JobFactory
-from tests.job_rows import claim, row
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, row
 from tests.tasks import add
 
 MAKERS = {

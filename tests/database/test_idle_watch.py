@@ -12,9 +12,9 @@ from django_leasequeue.db import notify
 from django_leasequeue.worker.child import idle
 from django_leasequeue.worker.child.idle import WatchChanges
 from django_leasequeue.worker.threads import Wakeup
-from tests.helpers import DEADLINE, eventually, in_thread
+from tests.support.helpers import DEADLINE, eventually, in_thread
+from tests.support.workers import options
 from tests.tasks import add
-from tests.workers import options
 
 pytestmark = pytest.mark.django_db(transaction=True)
 FOR_EVER = 10 * DEADLINE

@@ -11,9 +11,10 @@ from django.db import connection, transaction
 from django_leasequeue import Dedup
 from django_leasequeue.models import Job
 from django_leasequeue.testing import capture_jobs, run_jobs
-from tests import tasks, testing_tasks
+from tests import tasks
 from tests.models import Effect
-from tests.testing_tasks import CALLS
+from tests.support.tasks import testing_tasks
+from tests.support.tasks.testing_tasks import CALLS
 
 
 @pytest.fixture(autouse=True)
@@ -50,7 +51,7 @@ def test_a_job_that_is_removed_as_it_ends(settings):
 @pytest.mark.skipif(django.VERSION < (6, 0), reason="has no django.tasks")
 @pytest.mark.django_db(transaction=True)
 def test_the_result_of_a_task_of_django(settings):
-    from tests.django_tasks import SETTINGS, answer
+    from tests.support.tasks.django_tasks import SETTINGS, answer
 
     settings.LEASEQUEUE = {**SETTINGS, "IMMEDIATE": True}
     assert answer.enqueue().status == "SUCCESSFUL"

@@ -17,13 +17,14 @@ from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.states import Status
 from django_leasequeue.worker import in_process
 from django_leasequeue.worker.child.background import Pruner
-from tests import tasks, worker_tasks
-from tests.factories import JobFactory
-from tests.helpers import DEADLINE, eventually, in_thread, together
-from tests.job_rows import claim, connection_lost, locked, row, table
+from tests import tasks
 from tests.models import Effect
-from tests.task_runs import registered
-from tests.workers import SETTINGS, with_worker_tasks
+from tests.support.factories import JobFactory
+from tests.support.helpers import DEADLINE, eventually, in_thread, together
+from tests.support.job_rows import claim, connection_lost, locked, row, table
+from tests.support.task_runs import registered
+from tests.support.tasks import worker_tasks
+from tests.support.workers import SETTINGS, with_worker_tasks
 
 pytestmark = pytest.mark.django_db(transaction=True)
 QUERYSET = type(Job.objects.none())

@@ -9,7 +9,7 @@ from django.db import connection
 from django_leasequeue import db
 from django_leasequeue.db.inserts import told_ids
 from django_leasequeue.models import Job
-from tests.job_rows import statements
+from tests.support.job_rows import statements
 
 GIVEN = [
     {"task": "a", "args": [1, "ä"], "meta": {"x": [1, None]}, "dedup_id": "k%s"},

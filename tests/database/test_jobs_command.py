@@ -21,10 +21,10 @@ from django_leasequeue.models import GroupWait, Job, Queue, Schedule
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from tests.admin.pages import NOON, limit_figures, step_of
-from tests.factories import JobFactory, make_worker
-from tests.helpers import failing
-from tests.job_rows import ids, locked, row, statements, table, temporary_task
-from tests.scheduling import STEP, a_schedule, tick
+from tests.support.factories import JobFactory, make_worker
+from tests.support.helpers import failing
+from tests.support.job_rows import ids, locked, row, statements, table, temporary_task
+from tests.support.scheduling import STEP, a_schedule, tick
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
 

@@ -12,10 +12,10 @@ from django_leasequeue.jobs.remove import RemoveResult
 from django_leasequeue.jobs.retry import RetryResult, RunNowResult
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
-from tests import documents
-from tests.factories import JobFactory
-from tests.job_rows import temporary_task
-from tests.processes import ROOT
+from tests.support import documents
+from tests.support.factories import JobFactory
+from tests.support.job_rows import temporary_task
+from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -19,10 +19,10 @@ from django_leasequeue.worker.supervisor.lease_table import (
     LeaseTable,
     OrphanedJobs,
 )
-from tests.factories import JobFactory
-from tests.helpers import eventually, in_thread, paused
-from tests.job_rows import row
-from tests.workers import end_leases
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually, in_thread, paused
+from tests.support.job_rows import row
+from tests.support.workers import end_leases
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -15,8 +15,8 @@ from django_leasequeue.worker.supervisor.keeper import BEAT_EVERY, Heartbeat
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
 from django_leasequeue.worker.threads import Level
 from tests import tasks
-from tests.helpers import eventually, in_thread, worker_environment
-from tests.workers import options
+from tests.support.helpers import eventually, in_thread, worker_environment
+from tests.support.workers import options
 
 
 @pytest.fixture

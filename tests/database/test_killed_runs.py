@@ -13,11 +13,11 @@ from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
 from django_leasequeue.worker.threads import Level
-from tests.executor import Working
-from tests.factories import JobFactory
-from tests.helpers import eventually
-from tests.job_rows import temporary_task
-from tests.workers import options
+from tests.support.executor import Working
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually
+from tests.support.job_rows import temporary_task
+from tests.support.workers import options
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

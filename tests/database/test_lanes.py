@@ -11,7 +11,7 @@ from django_leasequeue import db
 from django_leasequeue.fields import UTCDateTimeField
 from django_leasequeue.models import Job
 from django_leasequeue.states import Blocked
-from tests.factories import JobFactory
+from tests.support.factories import JobFactory
 
 QUEUES = [
     *[

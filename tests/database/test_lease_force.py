@@ -9,8 +9,8 @@ from django_leasequeue.jobs import actions, lease
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Status
-from tests.factories import JobFactory
-from tests.job_rows import claim, ids, row, table
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, ids, row, table
 
 
 def force_release(*jobs):

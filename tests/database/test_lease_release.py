@@ -10,9 +10,9 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import lease
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
-from tests.factories import JobFactory
-from tests.helpers import failing
-from tests.job_rows import (
+from tests.support.factories import JobFactory
+from tests.support.helpers import failing
+from tests.support.job_rows import (
     claim,
     deadlock,
     ending_after,

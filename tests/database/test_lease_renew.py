@@ -11,9 +11,9 @@ from django_leasequeue.jobs import lease
 from django_leasequeue.jobs.lease import Renewal
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
-from tests.factories import JobFactory
-from tests.helpers import failing
-from tests.job_rows import claim, deadlock, ids, row, table, time_of_reruns
+from tests.support.factories import JobFactory
+from tests.support.helpers import failing
+from tests.support.job_rows import claim, deadlock, ids, row, table, time_of_reruns
 
 
 def leased(token, **options):

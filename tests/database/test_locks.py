@@ -12,10 +12,10 @@ from django_leasequeue.db import deletes
 from django_leasequeue.db.transactions import read_committed
 from django_leasequeue.models import Job
 from tests.admin.pages import step_of
-from tests.factories import JobFactory
-from tests.helpers import in_thread
-from tests.job_rows import isolation, statements
 from tests.models import Effect
+from tests.support.factories import JobFactory
+from tests.support.helpers import in_thread
+from tests.support.job_rows import isolation, statements
 
 transactional = pytest.mark.django_db(transaction=True)
 

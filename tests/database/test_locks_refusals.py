@@ -13,8 +13,8 @@ from django_leasequeue.models import Job
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks import registry
 from tests import tasks
-from tests.factories import JobFactory
-from tests.job_rows import WORKER, claim, ids, row
+from tests.support.factories import JobFactory
+from tests.support.job_rows import WORKER, claim, ids, row
 
 # Of the rows of one group.
 REFUSED = "refused"

@@ -6,7 +6,7 @@ import pytest
 
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
-from tests.factories import JobFactory
+from tests.support.factories import JobFactory
 from tests.tasks import add
 
 

@@ -11,8 +11,8 @@ from django.db import transaction
 from django_leasequeue import Dedup
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.states import Status
-from tests.factories import JobFactory
-from tests.job_rows import claim, isolation, row
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, isolation, row
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)

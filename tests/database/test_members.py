@@ -9,8 +9,8 @@ from django_leasequeue.exceptions import JobWasCancelled
 from django_leasequeue.jobs import followers
 from django_leasequeue.models import Dependency, Job
 from django_leasequeue.testing import run_jobs
-from tests.helpers import in_thread, paused
-from tests.job_rows import row, temporary_task
+from tests.support.helpers import in_thread, paused
+from tests.support.job_rows import row, temporary_task
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)

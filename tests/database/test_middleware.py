@@ -15,9 +15,9 @@ from django.test import override_settings
 from django_leasequeue import Discard
 from django_leasequeue.outcomes import Failed, RetryLater, Succeeded
 from django_leasequeue.worker.run import atomic, middleware
-from tests.factories import JobFactory
 from tests.models import Effect
-from tests.task_runs import (
+from tests.support.factories import JobFactory
+from tests.support.task_runs import (
     NAME,
     arun,
     arun_here,

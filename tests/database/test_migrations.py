@@ -16,11 +16,11 @@ from django_leasequeue.db import DatabaseNow, PartialIndex, PartialUnique
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.states import FINAL, Status
-from tests.helpers import DEADLINE, DEPTH, failing, worker_environment
-from tests.job_rows import connection_lost
-from tests.many_jobs import multiply
-from tests.processes import ROOT
-from tests.scratch_database import scratch_database
+from tests.support.databases.scratch_database import scratch_database
+from tests.support.helpers import DEADLINE, DEPTH, failing, worker_environment
+from tests.support.job_rows import connection_lost
+from tests.support.many_jobs import multiply
+from tests.support.processes import ROOT
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
@@ -352,7 +352,7 @@ def test_184_migrate_where_the_router_leads():
         for _ in range(2):
             django(
                 *["migrate", APP, "--database", using],
-                DJANGO_SETTINGS_MODULE="tests.settings_no_default",
+                DJANGO_SETTINGS_MODULE="tests.support.settings.no_default",
                 LEASEQUEUE_TEST_ROUTED="1",
             )
         assert Job.objects.using(using).count() == 0

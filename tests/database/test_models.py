@@ -16,9 +16,9 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.states import FINAL, Status
-from tests.factories import JobFactory
-from tests.job_rows import row
-from tests.scratch_database import scratch_database
+from tests.support.databases.scratch_database import scratch_database
+from tests.support.factories import JobFactory
+from tests.support.job_rows import row
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])

@@ -13,9 +13,9 @@ from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Blocked
 from django_leasequeue.worker.child.background import GroupChecker
 from tests.admin.pages import limit_figures
-from tests.factories import JobFactory, make_worker
-from tests.job_rows import claim, statements
-from tests.scheduling import STEP, a_schedule
+from tests.support.factories import JobFactory, make_worker
+from tests.support.job_rows import claim, statements
+from tests.support.scheduling import STEP, a_schedule
 from tests.tasks import add
 
 

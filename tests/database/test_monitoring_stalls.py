@@ -9,7 +9,7 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Worker
 from django_leasequeue.monitoring import Limits, health, prometheus, workers
 from django_leasequeue.worker.supervisor.keeper import Heartbeat
-from tests.workers import options
+from tests.support.workers import options
 
 pytestmark = pytest.mark.django_db
 

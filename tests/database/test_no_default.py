@@ -6,8 +6,8 @@ import sys
 import pytest
 
 from django_leasequeue.models import Job
-from tests.helpers import DEADLINE, worker_environment
-from tests.processes import ROOT
+from tests.support.helpers import DEADLINE, worker_environment
+from tests.support.processes import ROOT
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
@@ -17,7 +17,7 @@ routed = pytest.mark.parametrize("routed", ["0", "1"], ids=["named", "routed"])
 def environment(routed):
     return {
         **worker_environment(),
-        "DJANGO_SETTINGS_MODULE": "tests.settings_no_default",
+        "DJANGO_SETTINGS_MODULE": "tests.support.settings.no_default",
         "LEASEQUEUE_TEST_ROUTED": routed,
     }
 
@@ -26,7 +26,13 @@ def environment(routed):
 def test_verbs(routed):
     """Each verb works, by the alias or by a router."""
     done = subprocess.run(
-        [sys.executable, "-W", "error", "-m", "tests.no_default_database"],
+        [
+            sys.executable,
+            "-W",
+            "error",
+            "-m",
+            "tests.support.scripts.no_default_database",
+        ],
         capture_output=True,
         text=True,
         cwd=ROOT,

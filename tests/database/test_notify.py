@@ -17,9 +17,9 @@ from django_leasequeue.worker.child import idle
 from django_leasequeue.worker.child.idle import Listener, State
 from django_leasequeue.worker.database import TimeLimit
 from django_leasequeue.worker.threads import Wakeup
-from tests.helpers import DEADLINE, eventually, in_thread, new_connection
-from tests.job_rows import claim
-from tests.notify_listeners import holders
+from tests.support.helpers import DEADLINE, eventually, in_thread, new_connection
+from tests.support.job_rows import claim
+from tests.support.notify_listeners import holders
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -13,10 +13,10 @@ from django.test import override_settings
 from django_leasequeue import operations
 from django_leasequeue.models import Job
 from django_leasequeue.operations import LatestKeepsDedupId
-from tests.factories import JobFactory
-from tests.job_rows import claim, statements
-from tests.many_jobs import multiply
-from tests.scratch_database import scratch_database
+from tests.support.databases.scratch_database import scratch_database
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, statements
+from tests.support.many_jobs import multiply
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"], transaction=True)

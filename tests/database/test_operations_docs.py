@@ -23,9 +23,10 @@ from django_leasequeue.management.commands.jobs import VERBS
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import log
-from tests import documents, tasks
-from tests.factories import JobFactory, make_worker
-from tests.processes import ROOT
+from tests import tasks
+from tests.support import documents
+from tests.support.factories import JobFactory, make_worker
+from tests.support.processes import ROOT
 
 TEXT = (ROOT / "docs/troubleshooting.md").read_text()
 COMMANDS = (ROOT / "docs/commands.md").read_text()

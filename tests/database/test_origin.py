@@ -18,8 +18,8 @@ from django_leasequeue.middleware import DispatchedByMiddleware, of_request
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import job_spec
 from django_leasequeue.testing import run_jobs
-from tests.job_rows import row, temporary_task
-from tests.scheduling import HALF, STEP, a_schedule, tick
+from tests.support.job_rows import row, temporary_task
+from tests.support.scheduling import HALF, STEP, a_schedule, tick
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db
@@ -58,7 +58,7 @@ def test_every_way_to_dispatch(way):
 def test_tasks_of_django(settings):
     """What enqueue() stores is dispatched like any other job."""
     pytest.importorskip("django.tasks", reason="came with Django 6.0")
-    from tests import django_tasks as tasks
+    from tests.support.tasks import django_tasks as tasks
 
     ours = "django_leasequeue.backend.LeaseQueueBackend"
     settings.TASKS = {"default": {"BACKEND": ours, "QUEUES": []}}

@@ -20,10 +20,10 @@ from django_leasequeue.signals import job_settled, job_started, worker_stopped
 from django_leasequeue.worker import call_queue, drain, output
 from django_leasequeue.worker.log import logger
 from tests import tasks
-from tests.helpers import DEADLINE, eventually, in_thread
-from tests.job_rows import temporary_task
 from tests.models import Effect
-from tests.workers import statuses
+from tests.support.helpers import DEADLINE, eventually, in_thread
+from tests.support.job_rows import temporary_task
+from tests.support.workers import statuses
 
 pytestmark = pytest.mark.django_db(transaction=True)
 PACKAGE = logging.getLogger("django_leasequeue")
@@ -181,7 +181,7 @@ def test_errors_of_receivers_are_logged_without_waiting(signal, blocker):
 
 def test_django_logs_its_tasks_without_waiting(blocker, settings, caplog):
     pytest.importorskip("django.tasks", reason="came with Django 6.0")
-    from tests import django_tasks
+    from tests.support.tasks import django_tasks
 
     settings.LEASEQUEUE = django_tasks.SETTINGS
     django_tasks.answer.enqueue()

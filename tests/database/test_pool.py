@@ -17,7 +17,7 @@ from django_leasequeue.worker.run import connections as connections_module
 from django_leasequeue.worker.run import sessions
 from django_leasequeue.worker.run.connections import JobConnections, keep_connections
 from tests import tasks
-from tests.helpers import together
+from tests.support.helpers import together
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

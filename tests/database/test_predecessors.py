@@ -12,7 +12,7 @@ from django_leasequeue.jobs.predecessors import predecessors
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.testing import run_jobs, simulate_crash
-from tests.job_rows import claim, row, temporary_task
+from tests.support.job_rows import claim, row, temporary_task
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db

@@ -10,9 +10,9 @@ from django_leasequeue import db
 from django_leasequeue.db import prepared
 from django_leasequeue.models import Job
 from django_leasequeue.worker.database import TimeLimit
-from tests.factories import JobFactory
-from tests.helpers import in_thread
-from tests.job_rows import claim, connected_with, prepend_statement
+from tests.support.factories import JobFactory
+from tests.support.helpers import in_thread
+from tests.support.job_rows import claim, connected_with, prepend_statement
 from tests.tasks import add
 
 pytestmark = [

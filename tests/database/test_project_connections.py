@@ -10,8 +10,8 @@ from django.db import connection, connections, transaction
 from django_leasequeue import db
 from django_leasequeue.db.transactions import open_transaction
 from django_leasequeue.models import Job
-from tests import tour
-from tests.job_rows import (
+from tests.support import tour
+from tests.support.job_rows import (
     append_comment,
     connected_with,
     prepend_statement,
@@ -27,7 +27,7 @@ on_postgres = pytest.mark.skipif(
 
 @pytest.fixture(autouse=True)
 def tasks_of_the_tour(settings):
-    settings.LEASEQUEUE = {"TASK_MODULES": ["tests.tour"]}
+    settings.LEASEQUEUE = {"TASK_MODULES": ["tests.support.tour"]}
 
 
 def query(sql, params=None):

@@ -14,12 +14,12 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Schedule
 from django_leasequeue.monitoring import runs
 from django_leasequeue.views import MetricsView
-from tests import documents
-from tests.factories import JobFactory, make_worker
-from tests.helpers import failing
-from tests.processes import ROOT
-from tests.scheduling import a_schedule
-from tests.server_programs import promtool
+from tests.support import documents
+from tests.support.databases.server_programs import promtool
+from tests.support.factories import JobFactory, make_worker
+from tests.support.helpers import failing
+from tests.support.processes import ROOT
+from tests.support.scheduling import a_schedule
 
 PAGE = (ROOT / "docs/monitoring.md").read_text()
 ALERTS = (ROOT / "docs/monitoring/alerts.yml").read_text()

@@ -19,11 +19,11 @@ from django_leasequeue.jobs.groups import GroupState
 from django_leasequeue.models import Dependency, Job, Queue, Slots, Worker
 from django_leasequeue.monitoring import current, figures, overview, stuck
 from django_leasequeue.outcomes import Failed, Succeeded
-from tests.factories import JobFactory, make_worker
-from tests.job_rows import claim
-from tests.many_jobs import analyze, multiply
-from tests.query_plans import DEPENDENCIES, PRIMARY, TABLE, watched
-from tests.scratch_database import scratch_database
+from tests.support.databases.scratch_database import scratch_database
+from tests.support.factories import JobFactory, make_worker
+from tests.support.job_rows import claim
+from tests.support.many_jobs import analyze, multiply
+from tests.support.query_plans import DEPENDENCIES, PRIMARY, TABLE, watched
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])

@@ -10,8 +10,8 @@ from django.db import OperationalError
 
 from django_leasequeue.models import Queue
 from django_leasequeue.tasks import registry
-from tests.factories import JobFactory
-from tests.helpers import failing
+from tests.support.factories import JobFactory
+from tests.support.helpers import failing
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
 

@@ -11,9 +11,9 @@ from django_leasequeue.jobs.claim import Claim
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.states import Status
-from tests.factories import JobFactory
-from tests.helpers import failing
-from tests.job_rows import WORKER, claim, deadlock, ids, row
+from tests.support.factories import JobFactory
+from tests.support.helpers import failing
+from tests.support.job_rows import WORKER, claim, deadlock, ids, row
 from tests.tasks import add
 
 NAMES = ["mail", "Mail", "mail.", "máil", "'; --", "%s", "\N{GRINNING FACE}" * 100]

@@ -7,8 +7,9 @@ from django.core.management import call_command
 
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Queue
-from tests import documents, tasks
-from tests.processes import ROOT
+from tests import tasks
+from tests.support import documents
+from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -16,9 +16,9 @@ from django_leasequeue.monitoring.health import Limits, health
 from django_leasequeue.outcomes import Released, RetryLater, Snoozed, Succeeded
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import moving_clock, run_jobs
-from tests.job_rows import WORKER, claim, ids, row, statements, temporary_task
+from tests.support.job_rows import WORKER, claim, ids, row, statements, temporary_task
+from tests.support.workers import end_leases
 from tests.tasks import add
-from tests.workers import end_leases
 
 # Windows are so long that the time which a test takes does not matter.
 HOUR = 3600

@@ -11,7 +11,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
-from tests import documents
+from tests.support import documents
 
 pytestmark = pytest.mark.django_db(transaction=True)
 BOTH = documents.TEXT + documents.TASKS_PAGE

@@ -10,8 +10,8 @@ from django_leasequeue.jobs import remove as remove_module
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.models import GroupWait, Job, Step
 from tests.admin.pages import step_of
-from tests.factories import JobFactory
-from tests.job_rows import claim, ids, row, table
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, ids, row, table
 from tests.tasks import add
 
 LATER = DatabaseNow(dt.timedelta(minutes=5))

@@ -11,13 +11,13 @@ from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.worker.run import runner
-from tests import documents
-from tests.factories import JobFactory
-from tests.job_rows import claim, statements, table, temporary_task
-from tests.processes import ROOT
-from tests.task_runs import context_of
+from tests.support import documents
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, statements, table, temporary_task
+from tests.support.processes import ROOT
+from tests.support.task_runs import context_of
+from tests.support.token_guard import guarded
 from tests.tasks import add
-from tests.token_guard import guarded
 
 DAY = 24 * 3600
 # As the factories name it: a row of it is of a registered task.

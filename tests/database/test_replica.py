@@ -6,8 +6,8 @@ import sys
 import pytest
 
 from django_leasequeue.models import Job
-from tests.helpers import DEADLINE, worker_environment
-from tests.processes import ROOT
+from tests.support.helpers import DEADLINE, worker_environment
+from tests.support.processes import ROOT
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "othe
 def environment():
     return {
         **worker_environment(),
-        "DJANGO_SETTINGS_MODULE": "tests.settings_replica",
+        "DJANGO_SETTINGS_MODULE": "tests.support.settings.replica",
         "LEASEQUEUE_TEST_ROUTED": "1",
     }
 
@@ -34,7 +34,7 @@ def python(environment, *words):
 
 
 def test_verbs_ask_where_they_write(environment):
-    done = python(environment, "-m", "tests.no_default_database")
+    done = python(environment, "-m", "tests.support.scripts.no_default_database")
     assert done.stdout == "done\n", done.stderr
 
 
@@ -48,7 +48,7 @@ def test_a_worker_asks_where_it_writes(environment, worker_process):
 
 
 def test_the_admin_asks_where_jobs_are_written(environment):
-    done = python(environment, "-m", "tests.replica_admin")
+    done = python(environment, "-m", "tests.support.scripts.replica_admin")
     assert done.stdout == "done\n", done.stderr
 
 

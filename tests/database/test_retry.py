@@ -13,8 +13,8 @@ from django_leasequeue.jobs import actions
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed
 from django_leasequeue.states import Status
-from tests.factories import JobFactory
-from tests.job_rows import claim, row, table, temporary_task
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, row, table, temporary_task
 from tests.tasks import add
 
 STATES = ["succeeded", "failed", "cancelled"]

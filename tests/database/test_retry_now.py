@@ -8,8 +8,8 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import actions, retry
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.models import Job
-from tests.factories import JobFactory
-from tests.job_rows import claim, ids, row, table
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, ids, row, table
 
 
 def test_a_delayed_job_is_due():

@@ -13,7 +13,7 @@ from django_leasequeue.jobs import actions, dependencies, followers
 from django_leasequeue.models import Job
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import run_jobs
-from tests.job_rows import row
+from tests.support.job_rows import row
 from tests.tasks import add, fail
 
 pytestmark = pytest.mark.django_db(transaction=True)

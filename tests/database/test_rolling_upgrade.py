@@ -8,8 +8,8 @@ from django.db import connection
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Status
-from tests.factories import JobFactory
-from tests.job_rows import claim, ids, row
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, ids, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

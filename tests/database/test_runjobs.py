@@ -33,13 +33,14 @@ from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
 from django_leasequeue.worker.supervisor import children, lease_table
 from django_leasequeue.worker.threads import Level
-from tests import tasks, worker_tasks
-from tests.factories import JobFactory
-from tests.helpers import eventually, in_thread, worker_environment
-from tests.job_rows import row, temporary_task
+from tests import tasks
 from tests.models import Effect
-from tests.scratch_database import scratch_database
-from tests.workers import SETTINGS, gate, options, statuses, with_worker_tasks
+from tests.support.databases.scratch_database import scratch_database
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually, in_thread, worker_environment
+from tests.support.job_rows import row, temporary_task
+from tests.support.tasks import worker_tasks
+from tests.support.workers import SETTINGS, gate, options, statuses, with_worker_tasks
 
 pytestmark = pytest.mark.django_db(transaction=True)
 # System checks look at both.
@@ -318,7 +319,9 @@ def test_a_drain_runs_what_is_due_and_leaves_the_rest(drain):
 def test_a_drain_that_failed_a_job_exits_with_one(drain):
     """And its log says why, with a LOGGING that disables the loggers it does not name."""
     failed, good = tasks.fail.dispatch().job, tasks.add.dispatch(1, 1).job
-    code, output = drain(env={"DJANGO_SETTINGS_MODULE": "tests.settings_logged"})
+    code, output = drain(
+        env={"DJANGO_SETTINGS_MODULE": "tests.support.settings.logged"}
+    )
     assert code == 1
     assert f"Job {failed.pk} (tests.tasks.fail) failed after" in output
     assert ", in fail\n" in output
@@ -678,7 +681,7 @@ def test_151_changed_code_is_used_at_once(worker_process, tmp_path):
     module = tmp_path / "changing_tasks.py"
     source = (
         "from django_leasequeue import task\n"
-        "from tests.worker_tasks import pass_gate\n"
+        "from tests.support.tasks.worker_tasks import pass_gate\n"
         "@task\n"
         "def version(): return {0}\n"
         "@task\n"
@@ -698,7 +701,10 @@ def test_151_changed_code_is_used_at_once(worker_process, tmp_path):
         return row(job)["result"]
 
     save(source.format(1))
-    settings = {**SETTINGS, "TASK_MODULES": ["changing_tasks", "tests.worker_tasks"]}
+    settings = {
+        **SETTINGS,
+        "TASK_MODULES": ["changing_tasks", "tests.support.tasks.worker_tasks"],
+    }
     with gate(tmp_path) as shut:
         process = worker_process(
             *["--reload", "--processes=2", "--threads=1", "--shutdown-timeout=600"],

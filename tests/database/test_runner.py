@@ -13,9 +13,9 @@ from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker.run import runner
-from tests.factories import JobFactory
 from tests.models import Effect
-from tests.task_runs import NAME, claim, context_of, registered
+from tests.support.factories import JobFactory
+from tests.support.task_runs import NAME, claim, context_of, registered
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -15,9 +15,9 @@ from django_leasequeue.outcomes import Cancelled, Failed, Succeeded
 from django_leasequeue.worker.child.background import RunCounter
 from django_leasequeue.worker.child.runs import Run
 from tests import tasks
-from tests.callers import caller
-from tests.helpers import DEADLINE, eventually, paused
-from tests.job_rows import claim
+from tests.support.callers import caller
+from tests.support.helpers import DEADLINE, eventually, paused
+from tests.support.job_rows import claim
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

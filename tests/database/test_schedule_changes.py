@@ -13,8 +13,8 @@ from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.schedules import declare
 from django_leasequeue.testing import run_jobs
-from tests.job_rows import ending_after, statements, temporary_task
-from tests.scheduling import HALF, STEP, a_schedule, nth, put, tick
+from tests.support.job_rows import ending_after, statements, temporary_task
+from tests.support.scheduling import HALF, STEP, a_schedule, nth, put, tick
 from tests.tasks import add
 
 

@@ -3,8 +3,8 @@
 from django_leasequeue import every
 from django_leasequeue.checks import databases, tasks
 from django_leasequeue.tasks import registry
-from tests.job_rows import temporary_task
-from tests.scheduling import a_schedule
+from tests.support.job_rows import temporary_task
+from tests.support.scheduling import a_schedule
 
 
 def test_e205_a_schedule_of_the_code_that_can_make_no_job(settings):

@@ -13,11 +13,11 @@ from django_leasequeue.models.schedule import Declaration
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import database
 from django_leasequeue.worker.child import scheduler
-from tests import query_plans
-from tests.callers import caller
-from tests.factories import JobFactory, make_worker
-from tests.job_rows import statements
-from tests.scheduling import HALF, STEP, a_schedule, nth, put, tick
+from tests.support import query_plans
+from tests.support.callers import caller
+from tests.support.factories import JobFactory, make_worker
+from tests.support.job_rows import statements
+from tests.support.scheduling import HALF, STEP, a_schedule, nth, put, tick
 
 pytestmark = pytest.mark.django_db(transaction=True)
 DUE = STEP + HALF

@@ -11,8 +11,8 @@ from django_leasequeue.jobs import schedule_renames, scheduled
 from django_leasequeue.models import Job, Schedule, Worker
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import moving_clock
-from tests.factories import make_worker
-from tests.scheduling import STEP, a_schedule, tick
+from tests.support.factories import make_worker
+from tests.support.scheduling import STEP, a_schedule, tick
 
 OLD, NEW = "tests.tasks.bill", "tests.tasks.send_bills"
 HOURLY = every(hours=1, overlap="allow")

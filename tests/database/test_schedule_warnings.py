@@ -8,7 +8,7 @@ from django.core.management import CommandError, call_command
 
 from django_leasequeue import cron
 from django_leasequeue.models import Job
-from tests.scheduling import HALF, STEP, a_schedule, put, tick
+from tests.support.scheduling import HALF, STEP, a_schedule, put, tick
 
 pytestmark = pytest.mark.django_db
 

@@ -11,10 +11,16 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs import scheduled
 from django_leasequeue.models import Job, Schedule
-from tests.factories import JobFactory
-from tests.helpers import failing
-from tests.job_rows import deadlock, ending_after, row, statements, temporary_task
-from tests.scheduling import (
+from tests.support.factories import JobFactory
+from tests.support.helpers import failing
+from tests.support.job_rows import (
+    deadlock,
+    ending_after,
+    row,
+    statements,
+    temporary_task,
+)
+from tests.support.scheduling import (
     HALF,
     LONG,
     SECOND,

@@ -17,11 +17,11 @@ from django_leasequeue.worker.child.scheduler import Scheduler
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
 from django_leasequeue.worker.threads import Level
-from tests.helpers import eventually, in_thread, new_connection, together
-from tests.job_rows import connection_lost, statements, temporary_task
-from tests.scheduling import HALF, LONG, STEP, a_schedule, nth, tick, ticks
+from tests.support.helpers import eventually, in_thread, new_connection, together
+from tests.support.job_rows import connection_lost, statements, temporary_task
+from tests.support.scheduling import HALF, LONG, STEP, a_schedule, nth, tick, ticks
+from tests.support.workers import options
 from tests.tasks import add
-from tests.workers import options
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -14,9 +14,9 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Schedule
 from django_leasequeue.schedules import declare, lines
 from django_leasequeue.tasks import registry
-from tests.helpers import failing, together
-from tests.job_rows import statements
-from tests.scheduling import HALF, STEP, a_schedule, nth, tick
+from tests.support.helpers import failing, together
+from tests.support.job_rows import statements
+from tests.support.scheduling import HALF, STEP, a_schedule, nth, tick
 
 pytestmark = pytest.mark.django_db(transaction=True)
 TASK = "tests.tasks.add"

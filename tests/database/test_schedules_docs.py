@@ -13,9 +13,9 @@ from django_leasequeue.schedules import declare, lines
 from django_leasequeue.signals import before_schedule
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.recurrence import Recurrence
-from tests import documents
-from tests.processes import ROOT
-from tests.scheduling import HALF, STEP, a_schedule, nth, tick
+from tests.support import documents
+from tests.support.processes import ROOT
+from tests.support.scheduling import HALF, STEP, a_schedule, nth, tick
 
 TEXT = (ROOT / "docs/schedules.md").read_text()
 TASKS, PUT, REMOVE, HOOK, VERBS = documents.blocks("python", TEXT)

@@ -31,9 +31,9 @@ from tests.database.test_sessions import (
     new_process,  # noqa: F401
     write,
 )
-from tests.helpers import DEADLINE
 from tests.models import Effect
-from tests.task_runs import claimed, context_of, registered, run
+from tests.support.helpers import DEADLINE
+from tests.support.task_runs import claimed, context_of, registered, run
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

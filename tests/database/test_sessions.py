@@ -20,9 +20,9 @@ from tests import tasks
 from tests.database.test_atomic import claimed_row
 from tests.database.test_atomic import run as run_atomic
 from tests.database.test_connections import end, in_fork, number_of
-from tests.helpers import DEADLINE, eventually, in_thread
 from tests.models import Effect
-from tests.task_runs import claimed, run
+from tests.support.helpers import DEADLINE, eventually, in_thread
+from tests.support.task_runs import claimed, run
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

@@ -23,9 +23,10 @@ from django_leasequeue.outcomes import (
 )
 from django_leasequeue.states import Status
 from django_leasequeue.worker.child import settler
-from tests.factories import JobFactory
-from tests.helpers import failing
-from tests.job_rows import (
+from tests.models import Effect
+from tests.support.factories import JobFactory
+from tests.support.helpers import failing
+from tests.support.job_rows import (
     claim,
     deadlock,
     ending_after,
@@ -35,7 +36,6 @@ from tests.job_rows import (
     table,
     time_of_reruns,
 )
-from tests.models import Effect
 from tests.tasks import add
 
 ERROR = {

@@ -19,9 +19,9 @@ from django_leasequeue.outcomes import (
     Succeeded,
 )
 from tests import tasks
-from tests.factories import JobFactory
-from tests.job_rows import claim, connection_lost, row, table, temporary_task
-from tests.token_guard import guarded
+from tests.support.factories import JobFactory
+from tests.support.job_rows import claim, connection_lost, row, table, temporary_task
+from tests.support.token_guard import guarded
 
 ERROR = {"exception_class": "builtins.ValueError", "message": "as asked"}
 WRITTEN = SettleResult(Verdict.WRITTEN)

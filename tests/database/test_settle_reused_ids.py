@@ -23,11 +23,11 @@ from django_leasequeue.worker import context as context_module
 from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.supervisor.killed_runs import read_killed
 from django_leasequeue.worker.supervisor.lease_table import Holding, OrphanedJobs, Term
-from tests.executor import Working
-from tests.factories import JobFactory
-from tests.helpers import DEADLINE, eventually
-from tests.job_rows import claim, row, temporary_task
-from tests.task_runs import context_of
+from tests.support.executor import Working
+from tests.support.factories import JobFactory
+from tests.support.helpers import DEADLINE, eventually
+from tests.support.job_rows import claim, row, temporary_task
+from tests.support.task_runs import context_of
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db

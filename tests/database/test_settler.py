@@ -22,11 +22,11 @@ from django_leasequeue.worker.child import settler
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.child.settler import Settler
 from django_leasequeue.worker.database import TimeLimit
-from tests.factories import JobFactory
-from tests.helpers import eventually, failing, paused
-from tests.job_rows import claim, connection_lost, deadlock, row, unwritable
-from tests.task_runs import context_of
-from tests.workers import end_leases
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually, failing, paused
+from tests.support.job_rows import claim, connection_lost, deadlock, row, unwritable
+from tests.support.task_runs import context_of
+from tests.support.workers import end_leases
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

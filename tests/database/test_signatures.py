@@ -10,9 +10,9 @@ import pytest
 
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
-from tests.executor import Working
-from tests.helpers import eventually
-from tests.job_rows import temporary_task
+from tests.support.executor import Working
+from tests.support.helpers import eventually
+from tests.support.job_rows import temporary_task
 
 if TYPE_CHECKING:
     from shop.models import Order

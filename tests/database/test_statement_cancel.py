@@ -17,11 +17,11 @@ from django_leasequeue.outcomes import Failed
 from django_leasequeue.worker.run import atomic, statement_cancel
 from django_leasequeue.worker.run.statement_cancel import StatementCanceller
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
-from tests.factories import JobFactory
-from tests.helpers import DEADLINE, eventually, in_thread, paused
 from tests.models import Effect
-from tests.task_runs import arun, claimed, registered, run
-from tests.time_limits import SlowStatement, manual_limit
+from tests.support.factories import JobFactory
+from tests.support.helpers import DEADLINE, eventually, in_thread, paused
+from tests.support.task_runs import arun, claimed, registered, run
+from tests.support.time_limits import SlowStatement, manual_limit
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

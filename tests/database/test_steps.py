@@ -12,10 +12,10 @@ from django_leasequeue.models import Job, Step
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Status
 from tests import tasks
-from tests.factories import JobFactory
-from tests.helpers import failing
-from tests.job_rows import claim, deadlock, locked, row, statements
-from tests.token_guard import guarded
+from tests.support.factories import JobFactory
+from tests.support.helpers import failing
+from tests.support.job_rows import claim, deadlock, locked, row, statements
+from tests.support.token_guard import guarded
 
 DAY = 24 * 3600
 

@@ -12,9 +12,9 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import run_jobs
-from tests import documents
-from tests.processes import ROOT
-from tests.workers import with_worker_tasks
+from tests.support import documents
+from tests.support.processes import ROOT
+from tests.support.workers import with_worker_tasks
 
 pytestmark = pytest.mark.django_db(transaction=True)
 BLOCKS = documents.blocks("python", (ROOT / "docs/steps.md").read_text())

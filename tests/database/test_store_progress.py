@@ -12,13 +12,13 @@ from django_leasequeue.states import Status
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.run import store
 from django_leasequeue.worker.run.store import ProgressWriter
-from tests import worker_tasks
-from tests.executor import Working
-from tests.factories import JobFactory
-from tests.helpers import eventually
-from tests.job_rows import claim, connection_lost, row, temporary_task
-from tests.task_runs import context_of
-from tests.workers import SETTINGS, end_leases, with_worker_tasks
+from tests.support.executor import Working
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually
+from tests.support.job_rows import claim, connection_lost, row, temporary_task
+from tests.support.task_runs import context_of
+from tests.support.tasks import worker_tasks
+from tests.support.workers import SETTINGS, end_leases, with_worker_tasks
 
 TASKS = ["tell_progress", "tell_progress_atomically", "atell_progress"]
 

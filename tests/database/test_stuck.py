@@ -9,8 +9,8 @@ from django_leasequeue.models import Job, Queue, Slots, WaitingJob, WaitingLine
 from django_leasequeue.models.job import GroupWait
 from django_leasequeue.monitoring import Limits, health, overview, stuck
 from django_leasequeue.testing import moving_clock
-from tests.factories import JobFactory, make_worker
-from tests.job_rows import claim, statements
+from tests.support.factories import JobFactory, make_worker
+from tests.support.job_rows import claim, statements
 from tests.tasks import add
 
 HOUR, MAX_AGE = 3600, 300

@@ -9,7 +9,7 @@ from django_leasequeue import Concurrency, Dedup
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Released, RetryLater, Snoozed, Succeeded
-from tests.job_rows import claim, row
+from tests.support.job_rows import claim, row
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)

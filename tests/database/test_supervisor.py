@@ -28,10 +28,11 @@ from django_leasequeue.worker.supervisor import child_pool, lease_table, supervi
 from django_leasequeue.worker.supervisor.children import ChildProcess
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
 from django_leasequeue.worker.threads import Level
-from tests import tasks, worker_tasks
-from tests.helpers import eventually, in_thread, worker_environment
-from tests.job_rows import row
-from tests.workers import SETTINGS, options, statuses, with_worker_tasks
+from tests import tasks
+from tests.support.helpers import eventually, in_thread, worker_environment
+from tests.support.job_rows import row
+from tests.support.tasks import worker_tasks
+from tests.support.workers import SETTINGS, options, statuses, with_worker_tasks
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -27,9 +27,9 @@ from django_leasequeue.testing import (
     simulate_crash,
     simulate_lost_lease,
 )
-from tests import testing_tasks as tasks
-from tests.helpers import in_thread
 from tests.models import Effect
+from tests.support.helpers import in_thread
+from tests.support.tasks import testing_tasks as tasks
 
 # A transaction of the test's own, as TestCase makes it, unless the name says otherwise.
 
@@ -499,7 +499,7 @@ def test_changes_and_mails_are_seen():
 
 
 def with_name(function, **options):
-    function.__module__ = "tests.testing_tasks"
+    function.__module__ = "tests.support.tasks.testing_tasks"
     return task(**{"name": f"kit.{function.__name__}", **options})(function)
 
 

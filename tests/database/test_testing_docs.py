@@ -9,8 +9,8 @@ import pytest
 
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import capture_jobs, run_jobs
-from tests import documents
-from tests.processes import ROOT
+from tests.support import documents
+from tests.support.processes import ROOT
 
 TEXT = (ROOT / "docs/testing.md").read_text()
 

@@ -26,12 +26,12 @@ from django_leasequeue.worker.supervisor.child_pool import (
     ChildPlace,
 )
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
-from tests.executor import Working
-from tests.factories import JobFactory
-from tests.helpers import DEADLINE, eventually
-from tests.job_rows import row, temporary_task
 from tests.models import Effect
-from tests.workers import options as worker_options
+from tests.support.executor import Working
+from tests.support.factories import JobFactory
+from tests.support.helpers import DEADLINE, eventually
+from tests.support.job_rows import row, temporary_task
+from tests.support.workers import options as worker_options
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

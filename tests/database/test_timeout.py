@@ -20,13 +20,13 @@ from django_leasequeue.worker.supervisor import killed_runs
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
 from django_leasequeue.worker.supervisor.lease_table import Holding, OrphanedJobs, Term
 from django_leasequeue.worker.threads import Level
-from tests import timeout_tasks
-from tests.factories import JobFactory
-from tests.helpers import DEADLINE, eventually, in_thread
-from tests.job_rows import locked, row
 from tests.models import Effect
-from tests.task_runs import NAME, claim, claimed, context_of, registered
-from tests.workers import options
+from tests.support.factories import JobFactory
+from tests.support.helpers import DEADLINE, eventually, in_thread
+from tests.support.job_rows import locked, row
+from tests.support.task_runs import NAME, claim, claimed, context_of, registered
+from tests.support.tasks import timeout_tasks
+from tests.support.workers import options
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -9,8 +9,8 @@ from django_leasequeue.checks.tasks import check_atomic_tasks
 from django_leasequeue.conf import conf
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
-from tests.job_rows import claim, temporary_task
-from tests.scheduling import put
+from tests.support.job_rows import claim, temporary_task
+from tests.support.scheduling import put
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db

@@ -13,7 +13,7 @@ from django_leasequeue.db import DatabaseNow, database_now
 from django_leasequeue.management.job_changes import CHANGES
 from django_leasequeue.models import Job
 from django_leasequeue.testing import moving_clock
-from tests.factories import JobFactory
+from tests.support.factories import JobFactory
 
 pytestmark = pytest.mark.django_db
 DAY = 86400

@@ -21,8 +21,8 @@ from django_leasequeue.conf import conf
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import tracing
 from tests import tasks
-from tests.helpers import DEADLINE, eventually
-from tests.job_rows import temporary_task
+from tests.support.helpers import DEADLINE, eventually
+from tests.support.job_rows import temporary_task
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -7,9 +7,9 @@ from django.db import transaction
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.tasks import registry
-from tests import documents
-from tests.job_rows import claim
-from tests.processes import ROOT
+from tests.support import documents
+from tests.support.job_rows import claim
+from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

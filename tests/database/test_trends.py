@@ -12,9 +12,9 @@ from django_leasequeue.models import Job, Tally
 from django_leasequeue.monitoring import trends
 from django_leasequeue.monitoring.trends import MINUTE, history, tally, whole_minute
 from django_leasequeue.worker.child.background import MinuteCounter
-from tests.factories import JobFactory
-from tests.helpers import failing
-from tests.job_rows import statements
+from tests.support.factories import JobFactory
+from tests.support.helpers import failing
+from tests.support.job_rows import statements
 
 DAY = timedelta(days=1)
 

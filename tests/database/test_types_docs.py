@@ -10,8 +10,8 @@ import pytest
 from django_leasequeue import testing
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
-from tests import documents
-from tests.processes import ROOT
+from tests.support import documents
+from tests.support.processes import ROOT
 
 TEXT = (ROOT / "docs/types.md").read_text()
 

@@ -12,8 +12,8 @@ from django_leasequeue import views
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.monitoring import Limits
 from django_leasequeue.views import HealthView, MetricsView
-from tests.factories import JobFactory, make_worker
-from tests.helpers import failing
+from tests.support.factories import JobFactory, make_worker
+from tests.support.helpers import failing
 
 pytestmark = [
     pytest.mark.django_db(databases=["default", "other"]),

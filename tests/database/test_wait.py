@@ -19,9 +19,9 @@ from django_leasequeue.jobs import wait as wait_module
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, RetryLater, Succeeded
 from django_leasequeue.states import Status
-from tests.factories import JobFactory
-from tests.helpers import DEADLINE, failing, in_thread, paused
-from tests.job_rows import claim, deadlock, statements, temporary_task
+from tests.support.factories import JobFactory
+from tests.support.helpers import DEADLINE, failing, in_thread, paused
+from tests.support.job_rows import claim, deadlock, statements, temporary_task
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -24,12 +24,12 @@ from django_leasequeue.worker.run import atomic, runner, store
 from django_leasequeue.worker.run.connections import JobConnections
 from django_leasequeue.worker.threads import Level
 from tests import tasks
-from tests.executor import Working
-from tests.factories import JobFactory
-from tests.helpers import DEADLINE, eventually, in_thread, paused
-from tests.job_rows import row
-from tests.task_runs import NAME, registered
-from tests.workers import options, with_worker_tasks
+from tests.support.executor import Working
+from tests.support.factories import JobFactory
+from tests.support.helpers import DEADLINE, eventually, in_thread, paused
+from tests.support.job_rows import row
+from tests.support.task_runs import NAME, registered
+from tests.support.workers import options, with_worker_tasks
 
 pytestmark = pytest.mark.django_db(transaction=True)
 TIMEOUT = 1.0

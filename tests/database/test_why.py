@@ -19,9 +19,9 @@ from django_leasequeue.outcomes import Failed, RetryLater, Snoozed
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import moving_clock
 from django_leasequeue.worker.supervisor.keeper import BEAT_EVERY
-from tests.factories import JobFactory, make_worker
-from tests.job_rows import claim, ids, statements, temporary_task
-from tests.processes import ROOT
+from tests.support.factories import JobFactory, make_worker
+from tests.support.job_rows import claim, ids, statements, temporary_task
+from tests.support.processes import ROOT
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])

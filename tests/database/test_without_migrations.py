@@ -9,7 +9,7 @@ from django.test import override_settings
 from django_leasequeue.checks.databases import check_servers
 from django_leasequeue.models import Job
 from django_leasequeue.worker.database import missing_migrations
-from tests.scratch_database import scratch_database
+from tests.support.databases.scratch_database import scratch_database
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

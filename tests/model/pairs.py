@@ -18,12 +18,12 @@ from django.db import OperationalError, connection, transaction
 from django_leasequeue import db
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
-from tests.interleavings import Actor, own_clocks, run_in_turns
 from tests.model.comparison import TICK, Comparison, agrees, differences
 from tests.model.documented_races import DEADLOCK, endings, possible_ways
 from tests.model.driver import WORKER, Driver, rows_of
 from tests.model.random_calls import CALLERS, FEATURES, WORKERS, RandomCalls
 from tests.model.reference import Call, Model, call
+from tests.support.interleavings import Actor, own_clocks, run_in_turns
 
 # Seconds for which a dispatch polls for a locked row before it gives up on a count or a mark.
 SHORT_WAIT = 0.25

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from django_leasequeue.models import Job
-from tests.helpers import DEPTH
 from tests.model.documented_races import Way
 from tests.model.driver import Driver
 from tests.model.pairs import Disagreement, Race, random_scene, two_actors
 from tests.model.scenes import FOUND, SCENES
+from tests.support.helpers import DEPTH
 
 DOCS = Path(__file__).parents[2] / "docs"
 USUAL = [

@@ -12,7 +12,7 @@ from django.core.management import call_command
 from django.db import connection
 from django.test import Client
 
-from tests.helpers import DEADLINE, eventually
+from tests.support.helpers import DEADLINE, eventually
 
 
 def logged_in():
@@ -35,7 +35,7 @@ def set_up():
 
 
 def alone():
-    from tests import tour
+    from tests.support import tour
 
     with contextlib.ExitStack() as stack:
         if settings.HAS_PGHISTORY:

@@ -1,6 +1,6 @@
 from django_leasequeue import every, task
 from tests.other_apps.models import Order
-from tests.tour import double
+from tests.support.tour import double
 
 
 @task(atomic=True, timeout=20)

@@ -6,7 +6,7 @@ from django.urls import include, path
 
 from tests.other_apps.models import Order
 from tests.other_apps.tasks import ship
-from tests.tour import double
+from tests.support.tour import double
 
 
 @transaction.atomic

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from django.db import connection, connections, transaction
 
-from tests.helpers import DEADLINE, eventually, new_connection
+from tests.support.helpers import DEADLINE, eventually, new_connection
 
 
 @contextlib.contextmanager

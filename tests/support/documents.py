@@ -3,7 +3,7 @@
 import re
 from typing import NamedTuple
 
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 TEXT = (ROOT / "README.md").read_text()
 TASKS_PAGE = (ROOT / "docs/tasks.md").read_text()

@@ -6,9 +6,9 @@ from django_leasequeue.worker.child.executor import Executor
 from django_leasequeue.worker.child.runs import HeldRuns
 from django_leasequeue.worker.database import DatabaseReach
 from django_leasequeue.worker.threads import Stop
-from tests.helpers import eventually
-from tests.job_rows import claim
-from tests.workers import options
+from tests.support.helpers import eventually
+from tests.support.job_rows import claim
+from tests.support.workers import options
 
 
 class Working:

@@ -23,7 +23,7 @@ from unittest.mock import patch
 from django.db import OperationalError, connection, connections
 
 from django_leasequeue import clock
-from tests.helpers import DEADLINE
+from tests.support.helpers import DEADLINE
 
 # They concern none but the session that says them.
 _PRIVATE = (

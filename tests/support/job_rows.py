@@ -16,8 +16,8 @@ from django_leasequeue.models import Job
 from django_leasequeue.models.job import Expiry
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.tasks import registry
-from tests.factories import JobFactory
-from tests.helpers import eventually, in_thread, new_connection, paused
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually, in_thread, new_connection, paused
 
 WORKER = "host:1"
 

@@ -12,9 +12,14 @@ from pathlib import Path
 
 from django.db import OperationalError
 
-from tests.helpers import DEADLINE, eventually, new_connection, worker_environment
+from tests.support.helpers import (
+    DEADLINE,
+    eventually,
+    new_connection,
+    worker_environment,
+)
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 
 
 def _statuses(pattern):

@@ -9,8 +9,8 @@ from django.db import connections, transaction
 from django_leasequeue import clock
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.run.timeout import Deadlines, RunTimeLimit
-from tests.helpers import DEADLINE, eventually, in_thread
 from tests.models import Effect
+from tests.support.helpers import DEADLINE, eventually, in_thread
 
 
 class ManualLimit(RunTimeLimit):

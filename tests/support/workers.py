@@ -12,8 +12,8 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
 from django_leasequeue.worker.options import WorkerOptions
 
-# With these, workers know tests.worker_tasks.
-SETTINGS = {"TASK_MODULES": ["tests.worker_tasks"]}
+# With these, workers know tests.support.tasks.worker_tasks.
+SETTINGS = {"TASK_MODULES": ["tests.support.tasks.worker_tasks"]}
 
 
 def with_worker_tasks(**settings):
@@ -46,7 +46,7 @@ def end_leases(jobs):
 
 
 class Gate:
-    """A lock that tests.worker_tasks.pass_gate waits for, and the runs that got past it."""
+    """A lock that worker_tasks.pass_gate waits for, and the runs that got past it."""
 
     def __init__(self, folder):
         self.path = str(folder / "runs")

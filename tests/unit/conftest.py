@@ -6,7 +6,7 @@ import sys
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 # The machine may be busy.
 settings.register_profile(

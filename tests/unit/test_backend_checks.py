@@ -7,7 +7,7 @@ import django
 import pytest
 from django.core import checks as django_checks
 
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 OURS = "django_leasequeue.backend.LeaseQueueBackend"
 NEEDS_TASKS = pytest.mark.skipif(django.VERSION < (6, 0), reason="came with Django 6.0")

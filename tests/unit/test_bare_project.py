@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from django.core.management import call_command
 
-from tests.helpers import DEADLINE
-from tests.processes import ROOT
+from tests.support.helpers import DEADLINE
+from tests.support.processes import ROOT
 
 SETTINGS = """
 INSTALLED_APPS += ["django_leasequeue", "jobs"]

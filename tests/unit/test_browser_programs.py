@@ -3,7 +3,7 @@
 import pytest
 
 from tests.browser import programs
-from tests.server_programs import ServerMissing
+from tests.support.databases.server_programs import ServerMissing
 
 
 @pytest.fixture(autouse=True)

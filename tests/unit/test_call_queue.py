@@ -7,7 +7,7 @@ import pytest
 
 from django_leasequeue.worker import call_queue
 from django_leasequeue.worker.call_queue import CallQueue
-from tests.helpers import DEADLINE, eventually
+from tests.support.helpers import DEADLINE, eventually
 
 FOR_EVER = 100 * DEADLINE
 

@@ -15,7 +15,7 @@ from babel.messages.extract import DEFAULT_KEYWORDS, extract
 from babel.messages.pofile import read_po
 from django.utils.translation.template import templatize
 
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 PACKAGE = ROOT / "django_leasequeue"
 FOLDER = PACKAGE / "locale" / "de" / "LC_MESSAGES"

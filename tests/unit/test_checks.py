@@ -22,8 +22,8 @@ from django_leasequeue.checks import (
 from django_leasequeue.checks import databases as databases_module
 from django_leasequeue.checks.databases import check_options, check_servers
 from django_leasequeue.tasks import registry
-from tests.processes import ROOT
-from tests.task_runs import NAME, registered
+from tests.support.processes import ROOT
+from tests.support.task_runs import NAME, registered
 
 
 @pytest.fixture(autouse=True)

@@ -6,7 +6,7 @@ import pytest
 
 from django_leasequeue import clock
 from django_leasequeue.worker.supervisor.child_pool import ChildPlace, shares
-from tests.workers import options
+from tests.support.workers import options
 
 
 def child(ran=0.0, name="a"):

@@ -4,9 +4,9 @@ from collections import Counter
 
 import pytest
 
-from tests import matrix
 from tests.__main__ import DATABASES, Session, parse
-from tests.processes import ROOT
+from tests.support.processes import ROOT
+from tests.support.runner import matrix
 
 
 def test_a_database_that_does_not_exist_is_told_with_those_that_do(capsys):

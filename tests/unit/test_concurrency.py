@@ -5,7 +5,7 @@ import pytest
 from django_leasequeue import Concurrency, JobSpec
 from django_leasequeue.conf import conf
 from django_leasequeue.tasks.job_spec import prepare_job
-from tests.job_rows import temporary_task
+from tests.support.job_rows import temporary_task
 
 
 def sync(tenant_id, name="main", *rest, full=False, **more):

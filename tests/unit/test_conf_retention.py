@@ -9,7 +9,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.conf.settings import Rule, read
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
-from tests.job_rows import temporary_task
+from tests.support.job_rows import temporary_task
 
 DAY = 24 * 3600
 ALL = sorted(FINAL)

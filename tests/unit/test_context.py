@@ -11,7 +11,7 @@ from django_leasequeue import clock
 from django_leasequeue.exceptions import JobCancelled, JobRunAborted
 from django_leasequeue.worker.child.runs import HeldRuns, Run
 from django_leasequeue.worker.context import JobContext
-from tests.task_runs import claimed, context_of
+from tests.support.task_runs import claimed, context_of
 
 
 def test_it_tells_the_job():

@@ -7,7 +7,7 @@ from django.db import OperationalError, connections
 
 from django_leasequeue.worker import database
 from django_leasequeue.worker.database import DatabaseRetry
-from tests.job_rows import deadlock
+from tests.support.job_rows import deadlock
 
 
 @pytest.fixture

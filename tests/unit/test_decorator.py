@@ -15,7 +15,7 @@ from django.dispatch import Signal, receiver
 
 from django_leasequeue import Dedup, JobSpec, Task, task
 from django_leasequeue.tasks import registry
-from tests.job_rows import temporary_task
+from tests.support.job_rows import temporary_task
 from tests.tasks import add
 
 

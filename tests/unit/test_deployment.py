@@ -11,8 +11,8 @@ from importlib import resources
 import pytest
 from django.core.management import load_command_class
 
-from tests import documents
-from tests.processes import ROOT
+from tests.support import documents
+from tests.support.processes import ROOT
 
 PAGE = (ROOT / "docs/deployment.md").read_text()
 # Seconds for giving back what has not ended in time.

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from tests.django_suite import FILES, SUITE, Left
-from tests.processes import ROOT
+from tests.support.django_suite import FILES, SUITE, Left
+from tests.support.processes import ROOT
 
 STANDING = sorted(
     {

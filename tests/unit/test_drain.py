@@ -16,7 +16,7 @@ from django_leasequeue.worker.drain import (
     ProgressLines,
     drain_display,
 )
-from tests.helpers import together
+from tests.support.helpers import together
 
 
 class Terminal(io.StringIO):

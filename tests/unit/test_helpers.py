@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from tests import helpers
+from tests.support import helpers
 
 
 def test_together_returns_results_in_order():

@@ -5,7 +5,7 @@ import functools
 import pytest
 
 from django_leasequeue.hooks import CALLBACKS, check_callback, load
-from tests.job_rows import temporary_task
+from tests.support.job_rows import temporary_task
 
 
 class Callable:

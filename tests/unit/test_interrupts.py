@@ -11,9 +11,9 @@ import pytest
 from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.worker.run import interrupts, timeout
 from django_leasequeue.worker.run.interrupts import ThreadInterrupter
-from tests.helpers import DEADLINE, eventually, in_thread, paused
-from tests.task_runs import arun, claimed, run
-from tests.time_limits import manual_limit
+from tests.support.helpers import DEADLINE, eventually, in_thread, paused
+from tests.support.task_runs import arun, claimed, run
+from tests.support.time_limits import manual_limit
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from django_leasequeue import Dedup, JobSpec, Rate
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
 from django_leasequeue.tasks.job_spec import dispatched_by, prepare_batch, prepare_job
 from tests import tasks
-from tests.job_rows import temporary_task
 from tests.models import Effect
+from tests.support.job_rows import temporary_task
 from tests.tasks import add
 
 NAIVE = dt.datetime(2026, 1, 2, 3, 4, 5)  # noqa: DTZ001 - what a user may pass

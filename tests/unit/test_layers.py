@@ -9,7 +9,7 @@ from graphlib import TopologicalSorter
 import grimp
 import pytest
 
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 
 def test_import_contracts():

@@ -5,7 +5,7 @@ from unittest import mock
 
 from django_leasequeue.worker import log
 from django_leasequeue.worker.run.outcome import failed
-from tests.task_runs import claimed
+from tests.support.task_runs import claimed
 
 
 def test_configure_can_be_undone():

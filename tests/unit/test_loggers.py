@@ -10,7 +10,7 @@ import pytest
 
 from django_leasequeue import loggers
 from django_leasequeue.loggers import PackageLogger
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 NAME = "django_leasequeue.jobs"
 

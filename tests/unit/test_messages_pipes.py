@@ -9,7 +9,7 @@ import pytest
 from django_leasequeue.worker import messages
 from django_leasequeue.worker.messages import Receiver, Sender
 from django_leasequeue.worker.progress import Watched
-from tests.helpers import DEADLINE, eventually, in_thread
+from tests.support.helpers import DEADLINE, eventually, in_thread
 
 
 @pytest.fixture

@@ -31,7 +31,7 @@ from django_leasequeue.outcomes import (
 from django_leasequeue.worker.run import outcome as outcome_module
 from django_leasequeue.worker.run import runner
 from tests.models import Effect
-from tests.task_runs import (
+from tests.support.task_runs import (
     NAME,
     WORKER,
     arun,

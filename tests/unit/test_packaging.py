@@ -9,8 +9,8 @@ import zipfile
 
 import pytest
 
-from tests.matrix import PAIRS
-from tests.processes import ROOT
+from tests.support.processes import ROOT
+from tests.support.runner.matrix import PAIRS
 
 
 @pytest.fixture(scope="module")

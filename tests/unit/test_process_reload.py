@@ -10,8 +10,8 @@ import pytest
 from django_leasequeue.worker.child import process
 from django_leasequeue.worker.child.process import Watcher
 from django_leasequeue.worker.supervisor.children import ChildProcess
-from tests.helpers import DEADLINE, worker_environment
-from tests.workers import options
+from tests.support.helpers import DEADLINE, worker_environment
+from tests.support.workers import options
 
 
 @pytest.fixture

@@ -2,7 +2,7 @@
 
 import os
 
-from tests import processes
+from tests.support import processes
 
 
 def test_a_process_that_ends_meanwhile_is_passed_over(monkeypatch):

@@ -5,7 +5,7 @@ import subprocess
 import sys
 import tomllib
 
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 
 def test_a_project_without_django(tmp_path):

@@ -8,9 +8,10 @@ import tomllib
 
 from example_project import __main__ as demo
 from example_project import bootstrap
-from tests import documents, matrix
-from tests.processes import ROOT
-from tests.server_programs import NAMES
+from tests.support import documents
+from tests.support.databases.server_programs import NAMES
+from tests.support.processes import ROOT
+from tests.support.runner import matrix
 
 # Where each command is run, besides CI, which runs README's two as they stand.
 COMMANDS = {

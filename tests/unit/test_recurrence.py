@@ -20,7 +20,7 @@ from django_leasequeue.tasks.cron import (
     make_ticks,
 )
 from django_leasequeue.tasks.recurrence import Recurrence, due
-from tests.job_rows import temporary_task
+from tests.support.job_rows import temporary_task
 from tests.tasks import add
 
 NOON = datetime(2026, 6, 1, 12, tzinfo=UTC)

@@ -14,8 +14,8 @@ from django_leasequeue.tasks.redaction import (
     as_redact,
 )
 from django_leasequeue.worker import log
-from tests.job_rows import temporary_task
-from tests.task_runs import claimed, context_of, registered, run
+from tests.support.job_rows import temporary_task
+from tests.support.task_runs import claimed, context_of, registered, run
 
 
 def send(user, password, *rest, note=None, **options):

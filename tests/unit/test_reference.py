@@ -18,8 +18,8 @@ from django_leasequeue.models import Job
 from django_leasequeue.tasks.job_spec import JobSpec
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
-from tests import documents
-from tests.processes import ROOT
+from tests.support import documents
+from tests.support.processes import ROOT
 
 GENERAL = {"help", "version", "verbosity", "settings", "pythonpath", "traceback"}
 GENERAL |= {"no_color", "force_color", "skip_checks"}

@@ -11,7 +11,7 @@ import tests
 from django_leasequeue import task
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.tasks import registry
-from tests.job_rows import temporary_task
+from tests.support.job_rows import temporary_task
 from tests.tasks import add
 
 

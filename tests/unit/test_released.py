@@ -5,8 +5,8 @@ import json
 import django
 import pytest
 
-from tests.processes import ROOT
 from tests.released.snapshot import NEED_DJANGO_TASKS, taken
+from tests.support.processes import ROOT
 
 RELEASES = sorted((ROOT / "tests/released").glob("*.json"))
 

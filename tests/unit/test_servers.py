@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests import servers
-from tests.helpers import in_thread
-from tests.server_programs import Program
+from tests.support.databases import servers
+from tests.support.databases.server_programs import Program
+from tests.support.helpers import in_thread
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 pytest.importorskip("sphinx", reason="Not among the `docs` that are installed here")
 

@@ -19,8 +19,8 @@ from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.run import steps
 from django_leasequeue.worker.run.steps import StoreUnavailable
 from django_leasequeue.worker.run.timeout import RunTimeLimit
-from tests.helpers import DEADLINE, eventually, in_thread, together
-from tests.task_runs import arun, claimed, context_of, run
+from tests.support.helpers import DEADLINE, eventually, in_thread, together
+from tests.support.task_runs import arun, claimed, context_of, run
 
 # An answer that never comes.
 NEVER = object()

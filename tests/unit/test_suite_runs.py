@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests import helpers, suite_runs
+from tests.support import helpers
+from tests.support.runner import suite_runs
 
 
 @pytest.mark.parametrize(

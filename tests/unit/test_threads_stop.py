@@ -14,7 +14,7 @@ from django_leasequeue.worker.threads import (
     stopper,
     what_follows,
 )
-from tests.helpers import in_thread
+from tests.support.helpers import in_thread
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from django_leasequeue.worker.threads import Pace, Wakeup
-from tests.helpers import DEADLINE, in_thread
+from tests.support.helpers import DEADLINE, in_thread
 
 
 def test_it_sleeps_until_the_time_is_over():

@@ -28,9 +28,16 @@ from django_leasequeue.worker.run.timeout import Deadlines, RunTimeLimit
 from django_leasequeue.worker.supervisor.child_pool import ChildPlace
 from django_leasequeue.worker.supervisor.killed_runs import GRACE, TimedRun
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
-from tests.helpers import DEADLINE, Background, eventually
-from tests.task_runs import arun, arun_here, claimed, context_of, registered, run
-from tests.workers import options as worker_options
+from tests.support.helpers import DEADLINE, Background, eventually
+from tests.support.task_runs import (
+    arun,
+    arun_here,
+    claimed,
+    context_of,
+    registered,
+    run,
+)
+from tests.support.workers import options as worker_options
 
 TIMED_OUT = "django_leasequeue.exceptions.JobTimeout"
 # Seconds. Long enough for no run to be past it before the task has begun.

@@ -4,7 +4,7 @@ import pytest
 
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.worker.options import WorkerOptions
-from tests.workers import options
+from tests.support.workers import options
 
 
 def test_they_survive_the_way_to_a_child():

@@ -2,8 +2,8 @@
 
 import contextlib
 
-from tests import server_programs
-from tests.servers import Server
+from tests.support.databases import server_programs
+from tests.support.databases.servers import Server
 
 SESSIONS = 2
 SETTINGS = """\

@@ -7,7 +7,7 @@ from django.conf import settings
 from django.core.management import call_command
 from django.db import connections
 
-from tests import server_programs, servers
+from tests.support.databases import server_programs, servers
 
 # What the workers are there: on MySQL and MariaDB the tests' own user may do what others
 # may not, such as write to a server that is read-only.

@@ -7,7 +7,7 @@ from pathlib import Path
 from django.core.management import call_command
 from django.db import connections
 
-from tests.helpers import new_connection
+from tests.support.helpers import new_connection
 
 
 @contextlib.contextmanager

@@ -1,9 +1,9 @@
 """Run private database servers for the tests, from the machine's own binaries.
 
-    python -m tests.servers                     # all that are found, until Ctrl-C
-    python -m tests.servers postgres mysql      # these two; prints what to export
-    python -m tests.servers mysql -- COMMAND    # around one command
-    python -m tests.servers mariadb-11.8        # a version beside the machine's own
+    python -m tests.support.databases.servers                   # all that are found, until Ctrl-C
+    python -m tests.support.databases.servers postgres mysql    # these two; prints what to export
+    python -m tests.support.databases.servers mysql -- COMMAND  # around one command
+    python -m tests.support.databases.servers mariadb-11.8      # a version beside the machine's own
 
 Each server listens on a free loopback port, keeps its data in a temporary folder, and is
 stopped by its own process id. Started by root it runs as `nobody`, since PostgreSQL
@@ -27,8 +27,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests import server_programs
-from tests.server_programs import OVERRIDES, ServerMissing
+from tests.support.databases import server_programs
+from tests.support.databases.server_programs import OVERRIDES, ServerMissing
 
 START_SECONDS = 180
 STOP_SECONDS = 60
@@ -371,7 +371,8 @@ def main(arguments):
         split = arguments.index("--")
         arguments, command = arguments[:split], arguments[split + 1 :]
     parser = argparse.ArgumentParser(
-        prog="python -m tests.servers", description=__doc__.split("\n\n")[0]
+        prog="python -m tests.support.databases.servers",
+        description=__doc__.split("\n\n")[0],
     )
     parser.add_argument("names", nargs="*", metavar="SERVER")
     names = parser.parse_args(arguments).names

@@ -6,7 +6,7 @@ CI ends within 15 minutes. `--matrix` has them, and all versions that are suppor
 """
 
 from example_project import bootstrap
-from tests.server_programs import kind_of
+from tests.support.databases.server_programs import kind_of
 
 # Python series and the newest Django that is tested with it.
 PAIRS = {"3.11": "5.2", "3.12": "6.0", "3.13": "6.1", "3.14": "6.1"}

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from example_project import bootstrap
 from example_project.bootstrap import CannotInstall
-from tests import server_programs
 from tests.browser import programs as browser_programs
-from tests.server_programs import ServerMissing
+from tests.support.databases import server_programs
+from tests.support.databases.server_programs import ServerMissing
 
 PACKAGES = {
     "postgres": ["postgresql"],

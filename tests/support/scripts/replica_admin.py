@@ -18,7 +18,7 @@ def main():
     from tests.admin.actions import fields
     from tests.admin.pages import NOON
     from tests.admin.test_schedules import typed
-    from tests.factories import JobFactory, make_worker
+    from tests.support.factories import JobFactory, make_worker
     from tests.tasks import add
 
     client = Client()

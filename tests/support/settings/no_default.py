@@ -19,4 +19,4 @@ class Router:
 
 
 if os.environ.get("LEASEQUEUE_TEST_ROUTED") == "1":
-    DATABASE_ROUTERS = ["tests.settings_no_default.Router"]
+    DATABASE_ROUTERS = ["tests.support.settings.no_default.Router"]

@@ -28,4 +28,4 @@ class Router:
         return db == "other"
 
 
-DATABASE_ROUTERS = ["tests.settings_replica.Router"]
+DATABASE_ROUTERS = ["tests.support.settings.replica.Router"]

@@ -10,7 +10,7 @@ import signal
 from django_leasequeue import task
 from django_leasequeue.models import Job
 
-SETTINGS = {"TASK_MODULES": ["tests.callback_tasks"]}
+SETTINGS = {"TASK_MODULES": ["tests.support.tasks.callback_tasks"]}
 
 
 def say(ended):
@@ -46,7 +46,7 @@ def kill_own_process(path):
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-@task(on_success="tests.callback_tasks.say_and_wait")
+@task(on_success="tests.support.tasks.callback_tasks.say_and_wait")
 def succeed(path):
     """Succeed, after which the callback takes its time."""
 

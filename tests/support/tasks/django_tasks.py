@@ -9,7 +9,12 @@ from django.tasks import TaskContext, task
 from django_leasequeue import Cancel
 from tests.models import Effect
 
-SETTINGS = {"TASK_MODULES": ["tests.django_tasks", "tests.worker_tasks"]}
+SETTINGS = {
+    "TASK_MODULES": [
+        "tests.support.tasks.django_tasks",
+        "tests.support.tasks.worker_tasks",
+    ]
+}
 
 
 @task

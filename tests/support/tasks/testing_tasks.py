@@ -6,7 +6,7 @@ from django_leasequeue import Retry, Snooze, task
 from django_leasequeue.backoff import Fixed
 from tests.models import Effect
 
-SETTINGS = {"TASK_MODULES": ["tests.testing_tasks"]}
+SETTINGS = {"TASK_MODULES": ["tests.support.tasks.testing_tasks"]}
 CALLS = []
 
 

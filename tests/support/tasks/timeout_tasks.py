@@ -13,7 +13,12 @@ import time
 from django_leasequeue import task
 from tests.models import Effect
 
-SETTINGS = {"TASK_MODULES": ["tests.timeout_tasks", "tests.worker_tasks"]}
+SETTINGS = {
+    "TASK_MODULES": [
+        "tests.support.tasks.timeout_tasks",
+        "tests.support.tasks.worker_tasks",
+    ]
+}
 # Seconds: enough for the toys to say that they have started, on a busy machine too.
 TIMEOUT = 3.0
 
@@ -62,7 +67,7 @@ def hold_the_interpreter():
 
 @task(timeout=TIMEOUT)
 def update_effects():
-    """Send the statement of tests.time_limits.SlowStatement."""
+    """Send the statement of tests.support.time_limits.SlowStatement."""
     Effect.objects.update(name="changed")
 
 
@@ -120,8 +125,8 @@ def sleep_twice(path):
     timeout=TIMEOUT,
     max_attempts=2,
     backoff=lambda attempt: 0,
-    on_retry="tests.callback_tasks.say",
-    on_failure="tests.callback_tasks.say",
+    on_retry="tests.support.tasks.callback_tasks.say",
+    on_failure="tests.support.tasks.callback_tasks.say",
 )
 def sleep_twice_and_tell(path):
     _started(path)

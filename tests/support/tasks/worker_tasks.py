@@ -16,14 +16,14 @@ from django.db import DatabaseError, connections, transaction
 from django_leasequeue import Cancel, Retry, task
 from django_leasequeue.models import Job
 from django_leasequeue.worker.child.claimer import HORIZON
-from tests import spawned_process
 from tests.models import Effect
+from tests.support.tasks import spawned_process
 
 
 @task
 def pass_gate(path, word):
     """Note a run in the file `path`, once no process holds the lock on `path`.gate."""
-    import fcntl  # tests.settings_windows removes this module
+    import fcntl  # tests.support.settings.windows removes this module
 
     with open(f"{path}.gate", "rb") as gate:
         fcntl.flock(gate, fcntl.LOCK_SH)

@@ -1,0 +1,1 @@
+"""Helpers shared by the tests. This package contains no tests."""

@@ -1,0 +1,1 @@
+"""The parts of `python3 -m tests`. They must be importable without Django."""

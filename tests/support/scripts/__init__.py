@@ -1,0 +1,1 @@
+"""Scripts that tests run in a separate process with `python -m`."""

@@ -1,0 +1,1 @@
+"""Variants of tests.settings for the processes that tests start."""

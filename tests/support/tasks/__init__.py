@@ -1,0 +1,1 @@
+"""Task modules that tests list in TASK_MODULES. Workers find tests.tasks without that."""
