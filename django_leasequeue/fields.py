@@ -142,6 +142,10 @@ class JSONTextField(TextField):
     given up.
     """
 
+    # Read by the mypy plugin of django-stubs, which would otherwise treat the values as str.
+    _pyi_private_set_type: Any
+    _pyi_private_get_type: Any
+
     def get_prep_value(self, value: Any) -> Any:
         if value is None or hasattr(value, "resolve_expression"):
             return value

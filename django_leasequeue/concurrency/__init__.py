@@ -5,6 +5,8 @@ may start; slots.py who has a slot, and whom a free one wakes; window.py the rul
 lines.py where jobs wait that have a rate or several keys.
 """
 
+from __future__ import annotations
+
 import inspect
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -12,10 +14,14 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from hashlib import blake2b
 from string import Formatter
-from typing import Any, NamedTuple, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, TypeVar, cast
 
 from django_leasequeue.clock import Duration, seconds
 from django_leasequeue.dedup import LARGEST, check_text, check_whole
+
+if TYPE_CHECKING:
+    from django_leasequeue.jobs.claimed_job import ClaimedJob
+    from django_leasequeue.models import Job
 
 LONGEST_KEY = 255
 # Concurrency keys, and rates, of one task, dispatch or queue. A claim locks a row for each.
@@ -214,7 +220,7 @@ class Limit(NamedTuple):
     per: float | None = None
 
     @classmethod
-    def of(cls, option: Concurrency | Rate) -> "Limit":
+    def of(cls, option: Concurrency | Rate) -> Limit:
         """Return the limit that an option asks for."""
         return cls(option.key, option.limit, getattr(option, "per", None))
 
@@ -263,14 +269,14 @@ def read_limits(stored: Any) -> list[Limit]:
     return found
 
 
-def limits_of(job: Any) -> list[Limit]:
+def limits_of(job: Job) -> list[Limit]:
     """Return all limits of a job, or of a row with the columns of limit_columns()."""
     if job.limits is None and job.concurrency_key is not None:
         return [Limit(job.concurrency_key, job.concurrency_limit or 1)]
     return read_limits(job.limits)
 
 
-def concurrency_keys(job: Any) -> list[str]:
+def concurrency_keys(job: Job | ClaimedJob) -> list[str]:
     """Return the keys of which a job has a slot while it runs."""
     if job.limits is None:
         return [] if job.concurrency_key is None else [job.concurrency_key]

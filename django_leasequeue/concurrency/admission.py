@@ -1,9 +1,11 @@
 """Admission: which of the jobs that a claim has locked may start; the others wait."""
 
+from __future__ import annotations
+
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import takewhile
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.db.models import Case, Q, QuerySet, TextField, Value, When
 
@@ -26,6 +28,9 @@ from django_leasequeue.concurrency.slots import (
 )
 from django_leasequeue.fields import JSONTextField, read_json
 from django_leasequeue.states import Blocked
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 
 class MissingSlots(Exception):
@@ -73,7 +78,7 @@ class Admission:
     """
 
     def __init__(
-        self, rows: QuerySet[Any], marking: bool = True, busy: set[int] | None = None
+        self, rows: QuerySet[Job], marking: bool = True, busy: set[int] | None = None
     ) -> None:
         self._is_patient, self._busy = busy is None, set() if busy is None else busy
         self._busy_before = len(self._busy)

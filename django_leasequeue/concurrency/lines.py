@@ -14,12 +14,14 @@ Places are changed only under the lock of their line. Cancels, changes and remov
 them alone: a place that is out of date is dropped when it comes to the front.
 """
 
+from __future__ import annotations
+
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import transaction
 from django.db.models import Q, QuerySet
@@ -32,6 +34,9 @@ from django_leasequeue.concurrency.window import SECOND, Window, to_datetime, to
 from django_leasequeue.dedup import LARGEST
 from django_leasequeue.fields import NOW
 from django_leasequeue.states import Blocked, Status
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 # Jobs of one line and queue that are awake at a time. Each start wakes the next.
 FRONT = 100
@@ -90,7 +95,7 @@ class Lines:
     `rows`: the whole job table. `slots_in_use(key)`: how many slots of a concurrency key are taken.
     """
 
-    def __init__(self, rows: QuerySet[Any], slots_in_use: Callable[[str], int]) -> None:
+    def __init__(self, rows: QuerySet[Job], slots_in_use: Callable[[str], int]) -> None:
         self._rows, self._slots_in_use = rows, slots_in_use
         self._places = slots.table_of(rows, "WaitingJob")
         self._locked: dict[int, _Line] = {}
@@ -364,10 +369,10 @@ class Lines:
         return claim_sort_key(priority, to_micros(db.read_time(run_at, connection)), pk)
 
 
-def _wake(rows: QuerySet[Any], ids: set[int]) -> set[int]:
+def _wake(rows: QuerySet[Job], ids: set[int]) -> set[int]:
     """Let claims see these waiting jobs again; return those whose rows were not locked."""
 
-    def wake_unlocked(found: QuerySet[Any]) -> list[int]:
+    def wake_unlocked(found: QuerySet[Job]) -> list[int]:
         free = db.lock_available(found.values_list("pk", flat=True))
         db.with_ids(rows, free, status=Status.PENDING).update(
             blocked=Blocked.NO_BUT_LIMITED, unblocked_at=db.DatabaseNow()
@@ -380,7 +385,7 @@ def _wake(rows: QuerySet[Any], ids: set[int]) -> set[int]:
     return set().union(*db.apart_if_refused(asleep, wake_unlocked))
 
 
-def advance_due(rows: QuerySet[Any]) -> bool:
+def advance_due(rows: QuerySet[Job]) -> bool:
     """Advance some lines whose time has come; return whether there were any that are not locked."""
     in_use: dict[str, int] = {}
     lines = Lines(rows, in_use.__getitem__)
@@ -405,7 +410,7 @@ def advance_due(rows: QuerySet[Any]) -> bool:
     return True
 
 
-def report_freed(rows: QuerySet[Any], in_use: dict[str, int]) -> None:
+def report_freed(rows: QuerySet[Job], in_use: dict[str, int]) -> None:
     """Have the lines of these keys advanced if fewer slots are in use now. After the commit.
 
     A run that ended before the commit did not see that jobs wait, or found the line locked.
@@ -416,7 +421,7 @@ def report_freed(rows: QuerySet[Any], in_use: dict[str, int]) -> None:
             slots.make_lines_due(rows, freed)
 
 
-def make_lines(rows: QuerySet[Any], limits: list[Limit]) -> None:
+def make_lines(rows: QuerySet[Job], limits: list[Limit]) -> None:
     """Make the lines of these limits, unless another process does so at the same time."""
     table = lines_of(rows)
     times = {"used_at": db.DatabaseNow(), "kept_until": db.DatabaseNow(_KEPT / SECOND)}
@@ -428,7 +433,7 @@ def make_lines(rows: QuerySet[Any], limits: list[Limit]) -> None:
     db.retry_transient(rows.db, RERUN_FOR, create)
 
 
-def used_up_rates(rows: QuerySet[Any], limits: list[Limit]) -> dict[Limit, datetime]:
+def used_up_rates(rows: QuerySet[Job], limits: list[Limit]) -> dict[Limit, datetime]:
     """Return those of these rates that allow no start now, and when they do. Without a lock."""
     rates = {limit.line: limit for limit in limits if limit.per is not None}
     found = db.with_ids(lines_of(rows), rates).order_by("key", "per")
@@ -442,7 +447,7 @@ def used_up_rates(rows: QuerySet[Any], limits: list[Limit]) -> dict[Limit, datet
     return used_up
 
 
-def prune(rows: QuerySet[Any]) -> int:
+def prune(rows: QuerySet[Job]) -> int:
     """Remove lines in which no job waits and no start counts; return how many."""
     table, removed = lines_of(rows), 0
     unused = {"wake_at__isnull": True, "kept_until__lt": db.DatabaseNow()}

@@ -6,13 +6,15 @@ a crash can't leak it. A job that finds no free slot is marked as waiting, and c
 over. To wake it is to remove that mark: it may try again, and the claim decides.
 """
 
+from __future__ import annotations
+
 import contextlib
 import random
 import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.db import Error
 from django.db.models import Exists, OuterRef, Q, QuerySet, Subquery, Value
@@ -23,6 +25,10 @@ from django_leasequeue import db
 from django_leasequeue.claim_order import CLAIM_ORDER
 from django_leasequeue.concurrency import line_id
 from django_leasequeue.states import Blocked, Status
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job, Slots
+    from django_leasequeue.models.line import WaitingLine
 
 # Seconds for which a write is repeated through passing trouble; wake_forgotten() comes soon.
 RERUN_FOR = 5.0
@@ -43,14 +49,14 @@ PENDING = {"status": Status.PENDING}
 Holder = tuple[int, int]
 
 
-def holders(rows: QuerySet[Any], key: str) -> list[int]:
+def holders(rows: QuerySet[Job], key: str) -> list[int]:
     """Return the ids of the jobs that have a slot of the key now, without a lock."""
     stored = list(slots_of(rows).filter(key=key).values_list("holders", flat=True))
     return sorted(pk for pk, _ in still_running(rows, stored))
 
 
 def still_running(
-    rows: QuerySet[Any], stored: Iterable[Any], *, locking: bool = False
+    rows: QuerySet[Job], stored: Iterable[Any], *, locking: bool = False
 ) -> set[Holder]:
     """Return those of these holders whose claims still run on a lease that lasts.
 
@@ -85,17 +91,17 @@ def _is_holder(pair: Any) -> bool:
     )
 
 
-def slots_of(rows: QuerySet[Any]) -> QuerySet[Any]:
+def slots_of(rows: QuerySet[Job]) -> QuerySet[Slots]:
     """Return the rows of slots in the database of these jobs."""
     return table_of(rows, "Slots")
 
 
-def lines_of(rows: QuerySet[Any]) -> QuerySet[Any]:
+def lines_of(rows: QuerySet[Job]) -> QuerySet[WaitingLine]:
     """Return the rows of waiting lines in the database of these jobs."""
     return table_of(rows, "WaitingLine")
 
 
-def table_of(rows: QuerySet[Any], model: str) -> QuerySet[Any]:
+def table_of(rows: QuerySet[Job], model: str) -> QuerySet[Any]:
     """Return the rows of another model in the database of these jobs."""
     # By name, since the models import this file.
     meta = rows.model._meta
@@ -111,7 +117,7 @@ def attempts() -> Iterator[None]:
 
 
 def first_waiting(
-    rows: QuerySet[Any], column: str | Combinable, *, last: bool = False
+    rows: QuerySet[Job], column: str | Combinable, *, last: bool = False
 ) -> Subquery:
     """Return a column of the first job, or the `last`, that waits for the key of an outer query.
 
@@ -123,7 +129,7 @@ def first_waiting(
 
 
 def make_rows(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     keys: Collection[str],
     holders: Mapping[str, list[Holder]] | None = None,
 ) -> None:
@@ -143,7 +149,7 @@ def make_rows(
 # Waking jobs that wait for a slot
 
 
-def wake_waiting(rows: QuerySet[Any], counts: Mapping[str, int]) -> None:
+def wake_waiting(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
     """Wake waiting jobs, of each of these keys as many as slots became free.
 
     To be called after the commit that freed them. A claim that marks a job to wait looks once
@@ -154,7 +160,7 @@ def wake_waiting(rows: QuerySet[Any], counts: Mapping[str, int]) -> None:
             db.retry_transient(rows.db, RERUN_FOR, _wake_by_key, rows, counts)
 
 
-def freed_on_commit(rows: QuerySet[Any], counts: Mapping[str, int]) -> None:
+def freed_on_commit(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
     """Wake waiting jobs once the caller's transaction, which frees these slots, has committed.
 
     Where Django does not tell of the commit, wake_forgotten() does it later.
@@ -171,7 +177,7 @@ def as_far_as_possible() -> contextlib.AbstractContextManager[None]:
     return contextlib.suppress(Error)
 
 
-def wake_for_free_slots(rows: QuerySet[Any], which: Q, *, stamp: bool = False) -> None:
+def wake_for_free_slots(rows: QuerySet[Job], which: Q, *, stamp: bool = False) -> None:
     """Wake as many waiting jobs of these keys as they have free slots.
 
     `stamp`: whether to record in the keys' rows when this was done, for the next look.
@@ -207,7 +213,7 @@ def wake_for_free_slots(rows: QuerySet[Any], which: Q, *, stamp: bool = False) -
         db.retry_transient(rows.db, RERUN_FOR, _wake_by_key, rows, counts)
 
 
-def _stamp(rows: QuerySet[Any], which: Q, keys: set[str]) -> set[str]:
+def _stamp(rows: QuerySet[Job], which: Q, keys: set[str]) -> set[str]:
     """Record that these keys were looked at; return those that no claim has locked.
 
     It does not wait for a claim, whose process may be frozen in the middle of it.
@@ -222,7 +228,7 @@ def _stamp(rows: QuerySet[Any], which: Q, keys: set[str]) -> set[str]:
     return free
 
 
-def _wake_by_key(rows: QuerySet[Any], counts: Mapping[str, int]) -> None:
+def _wake_by_key(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
     """Wake so many jobs of each key in each queue, since not every worker takes every queue."""
     found = slots_of(rows).filter(key__in=sorted(counts)).order_by()
     lines = db.with_ids(
@@ -255,7 +261,7 @@ def _wake_by_key(rows: QuerySet[Any], counts: Mapping[str, int]) -> None:
         _wake_in_each_queue(rows, key, counts[key])
 
 
-def make_lines_due(rows: QuerySet[Any], keys: Iterable[str]) -> None:
+def make_lines_due(rows: QuerySet[Job], keys: Iterable[str]) -> None:
     """Have the next claim advance the lines in which limited jobs wait for these keys.
 
     A line that is locked is left to the claim that has it: see lines.report_freed().
@@ -268,14 +274,14 @@ def make_lines_due(rows: QuerySet[Any], keys: Iterable[str]) -> None:
             db.notify_workers(rows.db, rows.model._meta.db_table)
 
 
-def _wake_in_each_queue(rows: QuerySet[Any], key: str, count: int) -> None:
+def _wake_in_each_queue(rows: QuerySet[Job], key: str, count: int) -> None:
     waiting = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key=key)
     for queue, _ in _next_of_queues(rows, key):
         here = waiting.filter(queue=queue).order_by(*CLAIM_ORDER)
         db.apart_if_refused(here, partial(_wake_unlocked, rows, INDEX), count)
 
 
-def _next_of_queues(rows: QuerySet[Any], key: str) -> Iterator[tuple[str, int]]:
+def _next_of_queues(rows: QuerySet[Job], key: str) -> Iterator[tuple[str, int]]:
     """Yield each queue in which jobs wait for a slot of the key, and the limit of its first job."""
     waiting = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key=key)
     queue = ""
@@ -289,14 +295,14 @@ def _next_of_queues(rows: QuerySet[Any], key: str) -> Iterator[tuple[str, int]]:
         yield found
 
 
-def wake(rows: QuerySet[Any], ids: list[int]) -> set[int]:
+def wake(rows: QuerySet[Job], ids: list[int]) -> set[int]:
     """Wake these waiting jobs; return those whose rows were not locked."""
     mine = db.with_ids(rows, ids, blocked=Blocked.AWAITS_SLOT).order_by("pk")
     parts = db.apart_if_refused(mine, partial(_wake_unlocked, rows, "PRIMARY"))
     return set().union(*parts)
 
 
-def _wake_unlocked(rows: QuerySet[Any], through: str, found: QuerySet[Any]) -> set[int]:
+def _wake_unlocked(rows: QuerySet[Job], through: str, found: QuerySet[Job]) -> set[int]:
     """Wake those of these jobs whose rows are not locked, and return them."""
     free = set(db.lock_available(found.values_list("pk", flat=True), through))
     if free:
@@ -309,7 +315,7 @@ def _wake_unlocked(rows: QuerySet[Any], through: str, found: QuerySet[Any]) -> s
 # What was missed: jobs that were not woken, and rows that were removed
 
 
-def wake_forgotten(rows: QuerySet[Any], after: str = "") -> tuple[str, bool]:
+def wake_forgotten(rows: QuerySet[Job], after: str = "") -> tuple[str, bool]:
     """Wake jobs that were not woken, as when a worker died between its commit and the call.
 
     Also makes rows of slots again that were removed. `after`: the key at which the last look
@@ -335,7 +341,7 @@ def wake_forgotten(rows: QuerySet[Any], after: str = "") -> tuple[str, bool]:
 
 
 def _without_slots(
-    rows: QuerySet[Any], after: str, known: list[str], last: str
+    rows: QuerySet[Job], after: str, known: list[str], last: str
 ) -> set[str]:
     """Return keys for whose slots jobs wait though the key's row was removed.
 
@@ -353,7 +359,7 @@ def _without_slots(
             beyond = beyond.filter(concurrency_key__lte=last)
         with db.force_index(rows, INDEX):
             some = list(beyond.values_list("concurrency_key", flat=True)[:KEYS])
-        found |= set(some)
+        found.update(key for key in some if key is not None)
         if len(some) < KEYS:
             break
     # A row may have been made meanwhile.
@@ -364,19 +370,20 @@ def _without_slots(
     return missing.difference(now)
 
 
-def _restore(rows: QuerySet[Any], keys: set[str]) -> None:
+def _restore(rows: QuerySet[Job], keys: set[str]) -> None:
     """Make the rows of these keys again, with the jobs that run now as holders."""
     running = rows.filter(status=Status.RUNNING, concurrency_key__in=sorted(keys))
     stored: defaultdict[str, list[Holder]] = defaultdict(list)
     for key, pk, claims in running.values_list("concurrency_key", "pk", "claims"):
-        stored[key].append((pk, claims))
+        if key is not None:
+            stored[key].append((pk, claims))
     make_rows(rows, keys, stored)
 
 
 # Keys that are out of use
 
 
-def prune(rows: QuerySet[Any]) -> int:
+def prune(rows: QuerySet[Job]) -> int:
     """Remove rows of keys that are out of use; return how many."""
     removed = 0
     slots = slots_of(rows)
@@ -395,7 +402,7 @@ def prune(rows: QuerySet[Any]) -> int:
             return removed
 
 
-def _prune(rows: QuerySet[Any], keys: list[str], unused: Q) -> int:
+def _prune(rows: QuerySet[Job], keys: list[str], unused: Q) -> int:
     slots = slots_of(rows)
     with db.write_transaction(rows):
         mine = slots.filter(unused, key__in=keys).order_by("key")

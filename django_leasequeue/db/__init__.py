@@ -68,6 +68,7 @@ from django_leasequeue.db.locks import (
     without_index,
     write_transaction,
 )
+from django_leasequeue.db.meta import get_field, get_sibling_model
 from django_leasequeue.db.notify import (
     ChangeDetector,
     Listener,

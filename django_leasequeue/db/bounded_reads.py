@@ -11,8 +11,9 @@ from datetime import datetime
 from typing import Any
 
 from django.db import connections, transaction
-from django.db.models import Expression, OuterRef, QuerySet, Subquery
+from django.db.models import Expression, Model, OuterRef, QuerySet, Subquery
 
+from django_leasequeue.db.meta import get_column
 from django_leasequeue.db.timestamps import read_time, stored_time
 from django_leasequeue.states import Status
 
@@ -21,7 +22,7 @@ PARTS = 200
 
 
 def bounded_counts(
-    rows: QuerySet[Any], index: str, wheres: Sequence[dict[str, Any]], limit: int
+    rows: QuerySet[Model], index: str, wheres: Sequence[dict[str, Any]], limit: int
 ) -> list[int]:
     """Return for each of `wheres`, conditions as for filter(), how many rows there are.
 
@@ -34,7 +35,7 @@ def bounded_counts(
 
 
 def first_keys(
-    rows: QuerySet[Any],
+    rows: QuerySet[Model],
     index: str,
     wheres: Sequence[dict[str, Any]],
     limit: int,
@@ -53,7 +54,7 @@ def first_keys(
 
 
 def earliest_times(
-    rows: QuerySet[Any],
+    rows: QuerySet[Model],
     index: str,
     wheres: Sequence[dict[str, Any]],
     limit: int,
@@ -71,7 +72,7 @@ def earliest_times(
     ]
 
 
-def first_match(rows: QuerySet[Any], outer: str, *order: str) -> Subquery:
+def first_match(rows: QuerySet[Model], outer: str, *order: str) -> Subquery:
     """Return a subquery for the primary key of the first row that matches the outer column `outer`.
 
     `order`: the columns of an index, as for order_by(). The first one is compared with `outer`.
@@ -89,7 +90,7 @@ def first_match(rows: QuerySet[Any], outer: str, *order: str) -> Subquery:
 
 
 def _read_ranges(
-    rows: QuerySet[Any],
+    rows: QuerySet[Model],
     index: str,
     wheres: Sequence[dict[str, Any]],
     limit: int,
@@ -244,7 +245,7 @@ _ROUNDS = 4
 
 
 def key_ranges(
-    rows: QuerySet[Any], column: str, instants: Sequence[datetime]
+    rows: QuerySet[Model], column: str, instants: Sequence[datetime]
 ) -> list[tuple[int, int]]:
     """Return (low, high) for each instant: rows before it have keys below `high`, all others
     keys from `low` on.
@@ -255,8 +256,8 @@ def key_ranges(
     """
     connection = connections[rows.db]
     quote, meta = connection.ops.quote_name, rows.model._meta
-    key, table = quote(meta.pk.column), quote(meta.db_table)
-    stamp = quote(meta.get_field(column).column)
+    key, table = quote(get_column(rows.model, "pk")), quote(meta.db_table)
+    stamp = quote(get_column(rows.model, column))
     ends = f"(SELECT MIN({key}) FROM {table}), (SELECT MAX({key}) FROM {table})"
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT {ends}")
@@ -324,7 +325,7 @@ def indexes_only(using: str) -> Iterator[None]:
             cursor.execute(f"SELECT {put_back}", before)
 
 
-def keys_by_trigrams(rows: QuerySet[Any], word: str, most: int) -> list[int] | None:
+def keys_by_trigrams(rows: QuerySet[Model], word: str, most: int) -> list[int] | None:
     """Return the keys of rows that are filtered by `word`, through the project's search index.
 
     None if there is no such index (see docs/admin.md), if the word has no trigram, or if

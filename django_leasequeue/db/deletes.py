@@ -5,6 +5,8 @@ the rows, and signals may have receivers. Then Django deletes them as QuerySet.d
 otherwise it is one statement.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import (
     AbstractContextManager,
@@ -14,7 +16,7 @@ from contextlib import (
     suppress,
 )
 from functools import partial
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from django.db import Error, IntegrityError, transaction
 from django.db.models import (
@@ -46,15 +48,18 @@ from django_leasequeue.db.locks import (
 )
 from django_leasequeue.db.transactions import bounded_transaction
 
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
+
 # Seconds to wait for a lock on a row's index entries and on rows of other models that point at it.
 # A row for which that is not enough is left.
 _BRIEFLY = 1
 Keep = Callable[[list[int]], set[int]]
-Lock = Callable[[QuerySet[Any]], list[Any]]
+Lock = Callable[[QuerySet["Job", Any]], list[Any]]
 
 
 def remove(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     ids: list[int],
     condition: Q,
     seconds: float,
@@ -93,7 +98,7 @@ def _is_soon_over(error: BaseException, connection: Any) -> bool:
 
 
 def _remove(
-    rows: QuerySet[Any], ids: list[int], condition: Q, keep: Keep, lock: Lock
+    rows: QuerySet[Job], ids: list[int], condition: Q, keep: Keep, lock: Lock
 ) -> set[int]:
     with (
         _brief_session(rows.db),
@@ -125,7 +130,7 @@ def _remove(
         return set(free)
 
 
-def _delete_as_django_does(rows: QuerySet[Any]) -> None:
+def _delete_as_django_does(rows: QuerySet[Job]) -> None:
     """Delete rows, with the rows that point at them, and send signals."""
     if not _is_listened_to(rows.model):
         # Other models' rows are looked for by the key, so the rest need not be read.
@@ -137,7 +142,7 @@ def _delete_as_django_does(rows: QuerySet[Any]) -> None:
         rows.delete()
 
 
-def delete(rows: QuerySet[Any]) -> int:
+def delete(rows: QuerySet[Model]) -> int:
     """Delete rows that are named by primary key, by one statement; return how many.
 
     Only where no other app has a say. What belongs to them is left: see delete_leftovers.
@@ -146,7 +151,7 @@ def delete(rows: QuerySet[Any]) -> int:
         return rows._raw_delete(rows.db)
 
 
-def without_dependencies(rows: QuerySet[Any]) -> QuerySet[Any]:
+def without_dependencies(rows: QuerySet[Job]) -> QuerySet[Job]:
     """Return the jobs that follow nothing and that no job follows, for delete().
 
     In a DELETE, InnoDB locks what a subquery reads. So each is one look-up in a forced index.
@@ -172,7 +177,7 @@ def without_dependencies(rows: QuerySet[Any]) -> QuerySet[Any]:
     return rows.filter(RawSQL(" AND ".join(parts), [], BooleanField()))
 
 
-def delete_leftovers(rows: QuerySet[Any], ids: Iterable[int], but: str = "") -> None:
+def delete_leftovers(rows: QuerySet[Job], ids: Iterable[int], but: str = "") -> None:
     """Delete what belonged to rows of these ids, in this app's other tables.
 
     `but`: the name of a model that is known to have no such rows.
@@ -186,7 +191,7 @@ def delete_leftovers(rows: QuerySet[Any], ids: Iterable[int], but: str = "") -> 
             left._raw_delete(rows.db)
 
 
-def _belongings(rows: QuerySet[Any]) -> Iterator[tuple[QuerySet[Any], str, str]]:
+def _belongings(rows: QuerySet[Job]) -> Iterator[tuple[QuerySet[Model], str, str]]:
     """Yield this app's other tables that point at the rows, by which column and index."""
     for relation in rows.model._meta.related_objects:
         field, theirs = relation.field, relation.related_model

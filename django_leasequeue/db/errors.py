@@ -20,6 +20,7 @@ from django.db import (
     models,
     transaction,
 )
+from django.db.models import Model
 from django.db.utils import DatabaseErrorWrapper
 
 from django_leasequeue import clock
@@ -241,7 +242,7 @@ def is_unmigrated(error: BaseException, connection: Any) -> bool:
 
 
 @contextmanager
-def saying_what_to_migrate(rows: models.QuerySet[Any]) -> Iterator[None]:
+def saying_what_to_migrate(rows: models.QuerySet[Model]) -> Iterator[None]:
     """Add to an error of a missing table or column that `migrate` has to be run."""
     try:
         yield

@@ -18,6 +18,7 @@ from django.db.models.base import ModelState
 from django.db.models.signals import post_init, pre_init
 
 from django_leasequeue.db.locks import force_index
+from django_leasequeue.db.meta import get_column, get_field
 from django_leasequeue.db.timestamps import read_time
 from django_leasequeue.db.transactions import is_read_committed
 
@@ -49,7 +50,7 @@ class Shape(NamedTuple):
 
 
 def insert_row(
-    rows: models.QuerySet[Any], new: Mapping[str, Any], texts: Collection[str] = ()
+    rows: models.QuerySet[Model], new: Mapping[str, Any], texts: Collection[str] = ()
 ) -> dict[str, Any]:
     """Insert one job; return its `id` and, where an INSERT can return columns, `created_at`.
 
@@ -77,7 +78,7 @@ def insert_row(
 
 
 def insert_rows(
-    rows: models.QuerySet[Any],
+    rows: models.QuerySet[Model],
     new: Sequence[Mapping[str, Any]],
     texts: Collection[str] = (),
 ) -> list[int] | None:
@@ -92,7 +93,7 @@ def insert_rows(
     connection = transaction.get_connection(rows.db)
     columns = {}
     for name in set[str]().union(*new):
-        field = rows.model._meta.get_field(name)
+        field = get_field(rows.model, name)
         default = field.get_default()
         if name in texts:
             default = field.get_db_prep_save(default, connection)
@@ -101,7 +102,7 @@ def insert_rows(
 
 
 def insert_columns(
-    rows: models.QuerySet[Any],
+    rows: models.QuerySet[Model],
     new: Mapping[str, list[Any]],
     texts: Collection[str],
 ) -> list[int] | None:
@@ -376,7 +377,7 @@ def told_ids(cursor: Any, count: int) -> list[int]:
 # --- Inserts that depend on another row, and the ids that rows get
 
 
-def insert_from(rows: QuerySet[Any], source: Any, new: dict[str, Any]) -> int:
+def insert_from(rows: QuerySet[Model], source: Any, new: dict[str, Any]) -> int:
     """Insert a row for each row of `source`, which is locked for it; return how many.
 
     One statement, for an insert that depends on another row. `source`: a queryset of another
@@ -388,8 +389,8 @@ def insert_from(rows: QuerySet[Any], source: Any, new: dict[str, Any]) -> int:
     quote, features = connection.ops.quote_name, connection.features
     columns, values = [], {}
     for name, value in new.items():
-        field = rows.model._meta.get_field(name)
-        columns.append(quote(field.column))
+        field = get_field(rows.model, name)
+        columns.append(quote(get_column(rows.model, name)))
         if not hasattr(value, "resolve_expression"):
             value = Value(value, output_field=field)
         values[f"new_{name}"] = value
@@ -406,20 +407,20 @@ def insert_from(rows: QuerySet[Any], source: Any, new: dict[str, Any]) -> int:
         return cursor.rowcount
 
 
-def bulk_insert_returns_ids(rows: QuerySet[Any]) -> bool:
+def bulk_insert_returns_ids(rows: QuerySet[Model]) -> bool:
     """Whether bulk_create() sets the ids of what it has inserted."""
     features = transaction.get_connection(rows.db).features
     return features.can_return_rows_from_bulk_insert
 
 
-def first_inserted_id(rows: QuerySet[Any]) -> int:
+def first_inserted_id(rows: QuerySet[Model]) -> int:
     """Return the first id that the connection's last multi-row INSERT made (MySQL only)."""
     with transaction.get_connection(rows.db).cursor() as cursor:
         cursor.execute("SELECT LAST_INSERT_ID()")
         return cursor.fetchone()[0]
 
 
-def reserve_ids(rows: QuerySet[Any], count: int) -> list[int] | None:
+def reserve_ids(rows: QuerySet[Model], count: int) -> list[int] | None:
     """Take ascending ids from the table's sequence (PostgreSQL only).
 
     Returns None if the role may not use the sequence. An INSERT needs no such privilege, so many
@@ -438,13 +439,13 @@ def reserve_ids(rows: QuerySet[Any], count: int) -> list[int] | None:
         return sorted(number for (number,) in cursor.fetchall()) or None
 
 
-def can_update_in_order(rows: QuerySet[Any]) -> bool:
+def can_update_in_order(rows: QuerySet[Model]) -> bool:
     """Whether the database has UPDATE ... ORDER BY, which update_in_order() needs."""
     return transaction.get_connection(rows.db).vendor == "mysql"
 
 
 def update_in_order(
-    rows: QuerySet[Any], ids: Sequence[int], order: Sequence[str], **columns: Any
+    rows: QuerySet[Model], ids: Sequence[int], order: Sequence[str], **columns: Any
 ) -> None:
     """Update rows of these ids one after the other, in the order of columns (MySQL only).
 
@@ -457,7 +458,7 @@ def update_in_order(
 # --- Model instances of rows whose values are known
 
 
-def inserted(rows: QuerySet[Any], values: dict[str, Any]) -> Any:
+def inserted(rows: QuerySet[Model], values: dict[str, Any]) -> Any:
     """Return the instance of a row that was inserted with these values by attribute.
 
     Fields that are not among them are at their defaults. A time that is an expression is deferred:
@@ -467,7 +468,7 @@ def inserted(rows: QuerySet[Any], values: dict[str, Any]) -> Any:
 
 
 def inserted_alike(
-    rows: QuerySet[Any], shared: dict[str, Any], own: dict[str, list[Any]]
+    rows: QuerySet[Model], shared: dict[str, Any], own: dict[str, list[Any]]
 ) -> list[Any]:
     """Do as inserted() for many rows.
 
@@ -516,7 +517,7 @@ def _defaults(
     return defaults, fresh, times
 
 
-def loaded(rows: QuerySet[Any], values: dict[str, Any]) -> Any:
+def loaded(rows: QuerySet[Model], values: dict[str, Any]) -> Any:
     """Return the model instance of a row, as from_db() would, without the slow constructor.
 
     `values`: by attribute; becomes the instance's own dict. What is not among them is deferred.
@@ -524,7 +525,7 @@ def loaded(rows: QuerySet[Any], values: dict[str, Any]) -> Any:
     return _all_loaded(rows, [values])[0]
 
 
-def _all_loaded(rows: QuerySet[Any], each: list[dict[str, Any]]) -> list[Any]:
+def _all_loaded(rows: QuerySet[Model], each: list[dict[str, Any]]) -> list[Any]:
     model: Any = rows.model
     alias = rows.db
     if _has_init_receivers(model):

@@ -8,6 +8,8 @@ for the whole file, which `write_transaction` takes first.
 Here too: how writes go around rows that the database refuses to change.
 """
 
+from __future__ import annotations
+
 import contextlib
 import random
 import time
@@ -15,11 +17,11 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.core.exceptions import EmptyResultSet
 from django.db import DatabaseError, Error, models, transaction
-from django.db.models import Case, Q, QuerySet, Value, When
+from django.db.models import Case, Model, Q, QuerySet, Value, When
 from django.db.models.expressions import RawSQL
 from django.db.models.lookups import Exact, Lookup
 
@@ -30,6 +32,7 @@ from django_leasequeue.db.errors import (
     is_refusal,
     is_transient,
 )
+from django_leasequeue.db.meta import get_column, get_field
 from django_leasequeue.db.transactions import (
     is_read_committed,
     isolation_variable,
@@ -37,15 +40,19 @@ from django_leasequeue.db.transactions import (
 )
 from django_leasequeue.loggers import PackageLogger
 
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
+
 # Seconds for which `lock_if_unchanged` asks InnoDB for locks without queueing, since it keeps
 # those that it queued for. Claims and settles are over long before. What lasts longer is a slow
 # caller or a deadlock, and then the server is to sort it out, as PostgreSQL does after a second.
 UNQUEUED = 1.0
 T = TypeVar("T")
+M = TypeVar("M", bound=Model)
 
 
 @contextmanager
-def write_transaction(rows: models.QuerySet[Any]) -> Iterator[None]:
+def write_transaction(rows: QuerySet[Model]) -> Iterator[None]:
     """Run the block in a transaction for changing rows; on SQLite, take the write lock first.
 
     Elsewhere it sees and locks the newest rows and nothing but rows, whatever isolation the
@@ -62,7 +69,7 @@ def write_transaction(rows: models.QuerySet[Any]) -> Iterator[None]:
         yield
 
 
-def take_write_lock(rows: models.QuerySet[Any]) -> None:
+def take_write_lock(rows: QuerySet[Model]) -> None:
     """On SQLite, keep other writers out until the transaction ends; elsewhere do nothing.
 
     To be called before anything is read: once another connection has written, SQLite refuses at
@@ -72,12 +79,12 @@ def take_write_lock(rows: models.QuerySet[Any]) -> None:
         rows.filter(pk=0).update(claims=models.F("claims"))
 
 
-def has_row_locks(rows: models.QuerySet[Any]) -> bool:
+def has_row_locks(rows: QuerySet[Model, object]) -> bool:
     """Whether two transactions can write to the table at one time; on SQLite they can't."""
     return transaction.get_connection(rows.db).features.has_select_for_update
 
 
-def lock_rows(rows: models.QuerySet[Any]) -> list[Any]:
+def lock_rows(rows: QuerySet[Model, T]) -> list[T]:
     """Select rows and lock them until the transaction ends, waiting for those that are locked.
 
     `rows`: named by primary key. They are locked by ascending key, so that two transactions that
@@ -91,7 +98,7 @@ def lock_rows(rows: models.QuerySet[Any]) -> list[Any]:
         return list(rows)
 
 
-def lock_available(rows: models.QuerySet[Any], through: str = "PRIMARY") -> list[Any]:
+def lock_available(rows: QuerySet[Model, T], through: str = "PRIMARY") -> list[T]:
     """Select rows and lock them until the transaction ends, passing over locked ones.
 
     Where the server can't pass over locked rows, it waits. On SQLite, which has no row locks, the
@@ -113,8 +120,8 @@ def lock_available(rows: models.QuerySet[Any], through: str = "PRIMARY") -> list
 
 
 def lock_if_unchanged(
-    rows: models.QuerySet[Any], ids: Iterable[int], condition: Q
-) -> list[Any]:
+    rows: QuerySet[Model, T], ids: Iterable[int], condition: Q
+) -> list[T]:
     """Lock those rows of these ids that still meet `condition`, and no others.
 
     Waits for those that are locked, by ascending key. On PostgreSQL, rows that no longer meet it
@@ -139,7 +146,7 @@ def lock_if_unchanged(
     return lock_rows(found)
 
 
-def lock_dedup_entries(rows: models.QuerySet[Any], ids: list[int]) -> list[int]:
+def lock_dedup_entries(rows: QuerySet[Job], ids: list[int]) -> list[int]:
     """Lock the dedup index entries of these locked jobs without waiting; return the jobs it could.
 
     For a delete on InnoDB. There a dispatch that has lost its insert keeps the entry locked, and
@@ -148,7 +155,7 @@ def lock_dedup_entries(rows: models.QuerySet[Any], ids: list[int]) -> list[int]:
     if transaction.get_connection(rows.db).vendor != "mysql" or not ids:
         return ids
     holders = with_ids(rows, ids, dedup_id__isnull=False).order_by()
-    by_queue: defaultdict[str, dict[int, str]] = defaultdict(dict)
+    by_queue: defaultdict[str, dict[int, str | None]] = defaultdict(dict)
     for pk, queue, dedup_id in holders.values_list("pk", "queue", "dedup_id"):
         by_queue[queue][pk] = dedup_id
     busy: set[int] = set()
@@ -161,9 +168,7 @@ def lock_dedup_entries(rows: models.QuerySet[Any], ids: list[int]) -> list[int]:
     return [pk for pk in ids if pk not in busy]
 
 
-def with_ids(
-    rows: models.QuerySet[Any], ids: Iterable[int], **condition: Any
-) -> models.QuerySet[Any]:
+def with_ids(rows: QuerySet[M], ids: Iterable[int], **condition: Any) -> QuerySet[M]:
     """Return the rows of these ids that meet `condition`, found by primary key and no other way.
 
     Through an index on the condition, InnoDB would lock the index entry and then the row, against
@@ -174,32 +179,33 @@ def with_ids(
     return _FoundByKey(found.model, found.query, found.db)
 
 
-def update_each(rows: models.QuerySet[Any], changes: dict[int, dict[str, Any]]) -> int:
+def update_each(rows: QuerySet[Model], changes: dict[int, dict[str, Any]]) -> int:
     """Give each row its own values, by id, in one statement; return how many rows had any.
 
     Django's bulk_update() takes far longer to build such a statement than the database to run it.
     """
     connection = transaction.get_connection(rows.db)
-    quote, meta = connection.ops.quote_name, rows.model._meta
+    quote = connection.ops.quote_name
+    key = quote(get_column(rows.model, "pk"))
     cases = {}
     for name in sorted(set[str]().union(*changes.values())):
-        field = meta.get_field(name)
+        field = get_field(rows.model, name)
         values = {pk: row[name] for pk, row in changes.items() if name in row}
         whens = " ".join(f"WHEN {pk:d} THEN %s" for pk in values)
         cases[name] = RawSQL(
-            f"CASE {quote(meta.pk.column)} {whens} ELSE {quote(field.column)} END",
+            f"CASE {key} {whens} ELSE {quote(get_column(rows.model, name))} END",
             [field.get_db_prep_save(value, connection) for value in values.values()],
         )
     ids = [pk for pk, row in changes.items() if row]
     return with_ids(rows, ids).update(**cases) if ids else 0
 
 
-def but_for(rows: models.QuerySet[Any], ids: Iterable[int]) -> models.QuerySet[Any]:
+def but_for(rows: QuerySet[M], ids: Iterable[int]) -> QuerySet[M]:
     """Return the rows but for those of these ids; an index may find them."""
     return rows.filter(~Q(_Keys(ids)))
 
 
-class _FoundByKey(models.QuerySet[Any]):
+class _FoundByKey(QuerySet[M]):
     """Rows named by primary key, whose update() finds them by it."""
 
     def update(self, **changes: Any) -> int:
@@ -244,7 +250,9 @@ def without_index(condition: Q, *, using: str) -> Any:
 
 
 @contextmanager
-def force_index(rows: models.QuerySet[Any], index: str = "PRIMARY") -> Iterator[None]:
+def force_index(
+    rows: QuerySet[Model, object], index: str = "PRIMARY"
+) -> Iterator[None]:
     """Let selects, updates and deletes of the rows' table go through this index.
 
     On MySQL and MariaDB. Of a small table their planner would rather read every row, and a
@@ -264,7 +272,7 @@ def force_index(rows: models.QuerySet[Any], index: str = "PRIMARY") -> Iterator[
 
 
 def _force_index(
-    rows: models.QuerySet[Any],
+    rows: QuerySet[Model, object],
     index: str,
     execute: Callable[..., Any],
     sql: str,
@@ -275,7 +283,7 @@ def _force_index(
     return execute(through_index(rows, index, sql), params, many, context)
 
 
-def through_index(rows: models.QuerySet[Any], index: str, sql: str) -> str:
+def through_index(rows: QuerySet[Model, object], index: str, sql: str) -> str:
     """Return a statement for MySQL or MariaDB with the hint that makes it use the index.
 
     If it reads the table in subqueries of another one, the hint goes into these.
@@ -347,7 +355,7 @@ ROWS = 500
 
 
 def update_free(
-    rows: QuerySet[Any], ids: Iterable[int], columns: dict[str, Any], seconds: float
+    rows: QuerySet[Model], ids: Iterable[int], columns: dict[str, Any], seconds: float
 ) -> None:
     """Set columns of the rows of these ids, each once, without ever queueing for a lock.
 
@@ -409,7 +417,7 @@ def unwritable_jobs(using: str) -> list[int]:
 
 
 def apart_if_refused(
-    found: QuerySet[Any], change: Callable[[QuerySet[Any]], T], most: int | None = None
+    found: QuerySet[Job], change: Callable[[QuerySet[Job]], T], most: int | None = None
 ) -> list[T]:
     """Call `change` with these jobs, and if the database refuses that, with each of them.
 
@@ -436,7 +444,7 @@ def apart_if_refused(
 
 
 def around_refusals(
-    rows: QuerySet[Any], keys: Iterable[int], change: Callable[[int], bool]
+    rows: QuerySet[Job], keys: Iterable[int], change: Callable[[int], bool]
 ) -> None:
     """Call `change` for each of these jobs until it returns False; leave those refused alone.
 

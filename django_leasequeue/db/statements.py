@@ -17,6 +17,8 @@ They are written as SQL, by the same names in `postgresql`, `mysql` and `sqlite`
 - CLAIM_AS_JSON, SETTLE_WITHOUT_IDS, on SQLite: CLAIM and SETTLE for many jobs.
 """
 
+from __future__ import annotations
+
 import contextlib
 import json
 import random
@@ -26,7 +28,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import lru_cache
 from itertools import groupby
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
 from django.db import DatabaseError, Error, OperationalError, transaction
@@ -42,6 +44,9 @@ from django_leasequeue.db.prepared import fetch
 from django_leasequeue.db.timestamps import read_time, stored_time
 from django_leasequeue.db.transactions import is_read_committed
 from django_leasequeue.states import Blocked
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 # The table of models.Queue, which this floor can't import.
 QUEUES = "leasequeue_queue"
@@ -123,7 +128,7 @@ Admit = Callable[[list[ClaimedRow], int], tuple[list[ClaimedRow], bool]]
 
 
 def find_holder(
-    rows: QuerySet[Any], queue: str, dedup_id: str, *, locking: bool = False
+    rows: QuerySet[Job], queue: str, dedup_id: str, *, locking: bool = False
 ) -> Any:
     """Return the job that has this dedup id, whether it still holds it or not; else None.
 
@@ -169,7 +174,7 @@ def _whole_row(
     return ", ".join(sql for _, (sql, _), _ in compiler.select), fields
 
 
-def count_skipped(rows: QuerySet[Any], pk: int, seconds: float) -> bool:
+def count_skipped(rows: QuerySet[Job], pk: int, seconds: float) -> bool:
     """Count a dispatch that a job has answered, unless the job's row stays locked.
 
     Tries for so many `seconds`, without ever queueing for the lock. Returns whether it was
@@ -213,7 +218,7 @@ def _without_busy_timeout(connection: Any) -> Iterator[None]:
             cursor.execute(f"PRAGMA busy_timeout = {usual}")
 
 
-def which_have_rows(*found: QuerySet[Any]) -> list[bool]:
+def which_have_rows(*found: QuerySet[Model]) -> list[bool]:
     """Return for each of these querysets whether it has a row, by one statement.
 
     Each is asked for its first row, so that its order decides which index is used.
@@ -226,7 +231,7 @@ def which_have_rows(*found: QuerySet[Any]) -> list[bool]:
         return [pk is not None for pk in cursor.fetchone()]
 
 
-def lanes(rows: QuerySet[Any], queues: Sequence[str] | None = None) -> list[Lane]:
+def lanes(rows: QuerySet[Job], queues: Sequence[str] | None = None) -> list[Lane]:
     """Return the lanes of the job table but for paused queues, in no particular order.
 
     `queues`: of these alone, and those of others cost nothing; None: of every queue.
@@ -235,7 +240,7 @@ def lanes(rows: QuerySet[Any], queues: Sequence[str] | None = None) -> list[Lane
 
 
 def lanes_and_lines(
-    rows: QuerySet[Any], queues: Sequence[str] | None
+    rows: QuerySet[Job], queues: Sequence[str] | None
 ) -> tuple[list[Lane], float | None]:
     """Return lanes(), and the seconds until a waiting line is to advance; None if all are empty."""
     connection = transaction.get_connection(rows.db)
@@ -263,7 +268,7 @@ def lanes_and_lines(
 
 
 def claim(
-    rows: QuerySet[Any], limit: int, targets: Sequence[Mapping[str, Any]]
+    rows: QuerySet[Job], limit: int, targets: Sequence[Mapping[str, Any]]
 ) -> list[ClaimedRow]:
     """Start up to `limit` due jobs without a key, all or none; return them in no particular order.
 
@@ -283,7 +288,7 @@ def claim(
 
 
 def claim_only_lane(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     limit: int,
     target: Mapping[str, Any],
     queues: Sequence[str] | None,
@@ -303,7 +308,7 @@ def claim_only_lane(
 
 
 def claim_chosen(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     limit: int,
     targets: Iterable[Mapping[str, Any]],
     admit: Admit,
@@ -350,7 +355,7 @@ def claim_chosen(
 
 
 def _start(
-    rows: QuerySet[Any], admitted: list[ClaimedRow], values: Mapping[str, Any]
+    rows: QuerySet[Job], admitted: list[ClaimedRow], values: Mapping[str, Any]
 ) -> None:
     if not admitted:
         return
@@ -368,13 +373,13 @@ def _start(
             raise DatabaseError("Rows that were locked have changed.")
 
 
-def claimed_rows(rows: QuerySet[Any], token: UUID) -> list[ClaimedRow]:
+def claimed_rows(rows: QuerySet[Job], token: UUID) -> list[ClaimedRow]:
     """Return the running jobs that claims under this token have started."""
     return _claimed(rows, "CLAIMED", {"token": token.hex})
 
 
 def _claimed(
-    rows: QuerySet[Any], name: str, values: Mapping[str, Any]
+    rows: QuerySet[Job], name: str, values: Mapping[str, Any]
 ) -> list[ClaimedRow]:
     connection = transaction.get_connection(rows.db)
     # The rows of one statement have their time in common.
@@ -389,7 +394,7 @@ def _claimed(
 
 
 def _fetch_claimed(
-    rows: QuerySet[Any], name: str, values: Mapping[str, Any]
+    rows: QuerySet[Job], name: str, values: Mapping[str, Any]
 ) -> Sequence[Sequence[Any]]:
     connection = transaction.get_connection(rows.db)
     if connection.vendor == "sqlite" and name == "CLAIM" and values["limit"] >= _MANY:
@@ -413,7 +418,7 @@ Success = tuple[str, str | None, tuple[int, int] | None]
 
 
 def settle(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     successes: Mapping[int, Success],
     buffer: float,
     *,
@@ -471,7 +476,7 @@ def settle(
 
 
 def _settle_in_two(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     successes: Mapping[int, Success],
     held: dict[str, Any],
     in_block: bool,
@@ -530,7 +535,7 @@ def _times_in_order(successes: Mapping[int, Success], ids: list[int]) -> dict[st
     }
 
 
-def _ids_of(rows: QuerySet[Any], sql: str, values: Mapping[str, Any]) -> list[int]:
+def _ids_of(rows: QuerySet[Job], sql: str, values: Mapping[str, Any]) -> list[int]:
     with transaction.get_connection(rows.db).cursor() as cursor:
         cursor.execute(*_bind(rows, sql, values))
         return [pk for (pk,) in cursor.fetchall()]
@@ -541,7 +546,7 @@ def _sees_newest(connection: Any) -> bool:
     return connection.vendor == "sqlite" or is_read_committed(connection)
 
 
-def _text(name: str, rows: QuerySet[Any]) -> str:
+def _text(name: str, rows: QuerySet[Job]) -> str:
     connection = transaction.get_connection(rows.db)
     table = connection.ops.quote_name(rows.model._meta.db_table)
     skips = connection.features.has_select_for_update_skip_locked
@@ -556,7 +561,7 @@ def _written(vendor: str, name: str, table: str, skips: bool) -> str:
 
 
 def _bind(
-    rows: QuerySet[Any], sql: str, values: Mapping[str, Any]
+    rows: QuerySet[Job], sql: str, values: Mapping[str, Any]
 ) -> tuple[str, Sequence[Any] | Mapping[str, Any] | None]:
     """Return the arguments of cursor.execute() for a statement with named placeholders.
 

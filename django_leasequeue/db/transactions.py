@@ -7,13 +7,16 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from django.conf import settings
 from django.db import Error, connections, models, transaction
+from django.db.models import Model, QuerySet
 
 from django_leasequeue.db.errors import in_transaction
 from django_leasequeue.db.timestamps import DatabaseNow
+
+M = TypeVar("M", bound=Model)
 
 
 @contextmanager
@@ -254,7 +257,7 @@ def bounded_transaction(using: str, seconds: float) -> Iterator[None]:
                 )
 
 
-def waiting_at_most(rows: models.QuerySet[Any], seconds: float) -> models.QuerySet[Any]:
+def waiting_at_most(rows: QuerySet[M], seconds: float) -> QuerySet[M]:
     """Return the rows, for an update outside a transaction that waits that long at the most."""
     if transaction.get_connection(rows.db).vendor != "postgresql":
         return rows

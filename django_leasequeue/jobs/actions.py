@@ -4,14 +4,19 @@
 makes delayed jobs due), `change`, `lease` (forced release) and `remove`.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterable, Iterator, Set
-from typing import Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from django.db.models import QuerySet
 from django.utils.translation import gettext_noop
 
 from django_leasequeue import db
 from django_leasequeue.states import TRANSITIONS
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 # Jobs in one transaction, which is to be short.
 ROWS = 500
@@ -33,8 +38,8 @@ def batches_in_order(ids: list[int]) -> Iterator[list[int]]:
 
 def in_batches(
     done: Result,
-    change: Callable[[QuerySet[Any], list[int]], Result],
-    rows: QuerySet[Any],
+    change: Callable[[QuerySet[Job], list[int]], Result],
+    rows: QuerySet[Job],
     ids: Iterable[int],
 ) -> Result:
     """Call `change(rows, some)` for each batch, add what it returns to `done`, and return that.

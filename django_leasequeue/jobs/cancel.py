@@ -1,9 +1,11 @@
 """Cancel: pending jobs end at once; running ones are asked to, and end when their run stops."""
 
+from __future__ import annotations
+
 from collections import Counter, defaultdict
 from datetime import datetime
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
 from django.db import Error, transaction
@@ -25,6 +27,9 @@ from django_leasequeue.jobs.changes import (
 from django_leasequeue.jobs.dependencies import UNFINISHED
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.states import Status
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 
 class CancelResult(NamedTuple):
@@ -63,7 +68,7 @@ def cancel(selection: Selection) -> CancelResult:
     return done
 
 
-def _cancel(selection: Selection, rows: QuerySet[Any], ids: list[int]) -> CancelResult:
+def _cancel(selection: Selection, rows: QuerySet[Job], ids: list[int]) -> CancelResult:
     with db.write_transaction(rows):
         pending = db.with_ids(rows, ids, status=Status.PENDING).order_by("pk")
         found = selection.lock(pending.values_list("pk", "concurrency_key", NOW))
@@ -82,12 +87,12 @@ def _cancel(selection: Selection, rows: QuerySet[Any], ids: list[int]) -> Cancel
     return CancelResult(done, running, busy, ended, set(ids) - done - others.keys())
 
 
-def _request(rows: QuerySet[Any], ids: set[int]) -> None:
+def _request(rows: QuerySet[Job], ids: set[int]) -> None:
     """Ask the running jobs of these ids to end, and cancel those that are pending again."""
     db.retry_transient(rows.db, RERUN_FOR, _ask, rows, sorted(ids))
 
 
-def _ask(rows: QuerySet[Any], ids: list[int]) -> None:
+def _ask(rows: QuerySet[Job], ids: list[int]) -> None:
     # It waits for the lock: a job may be on its way back to pending, or from there into a
     # claim, and a read without a lock would miss it in between.
     unfinished = Q(status__in=UNFINISHED)
@@ -123,7 +128,7 @@ def _asked(now: datetime) -> dict[str, Any]:
     }
 
 
-def requested(rows: QuerySet[Any], tokens: list[UUID]) -> dict[UUID, set[int]]:
+def requested(rows: QuerySet[Job], tokens: list[UUID]) -> dict[UUID, set[int]]:
     """Return the running jobs of these tokens for which a cancel was asked, by token."""
     asked = rows.filter(
         processing_token__in=tokens,
@@ -132,5 +137,6 @@ def requested(rows: QuerySet[Any], tokens: list[UUID]) -> dict[UUID, set[int]]:
     )
     found: dict[UUID, set[int]] = defaultdict(set)
     for token, pk in asked.order_by().values_list("processing_token", "pk"):
-        found[token].add(pk)
+        if token is not None:
+            found[token].add(pk)
     return found

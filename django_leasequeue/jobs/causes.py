@@ -4,11 +4,13 @@ A Cause has a kind for programs, a sentence for people, and data. why.py puts th
 Nothing here locks a row.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db.models import QuerySet
 from django.utils.translation import gettext as _
@@ -21,6 +23,9 @@ from django_leasequeue.jobs import changes
 from django_leasequeue.jobs.queues import accepts
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 # Live workers that are read; where there are more, none is said to be missing.
 MOST_WORKERS = 1000
@@ -100,7 +105,7 @@ class JobView:
 
     # By column, with "now", the database's time.
     row: dict[str, Any]
-    rows: QuerySet[Any]
+    rows: QuerySet[Job]
 
     @cached_property
     def live(self) -> list[tuple[str, Any, Any, Any]]:
@@ -135,7 +140,7 @@ class JobView:
         return model.objects.using(self.rows.db)
 
 
-def read_view(rows: QuerySet[Any], identity: dict[str, Any]) -> JobView | None:
+def read_view(rows: QuerySet[Job], identity: dict[str, Any]) -> JobView | None:
     """Read the job's row, without its wide columns; None if it is not there."""
     fields = rows.model._meta.concrete_fields
     columns = [one.attname for one in fields if one.attname not in _WIDE]

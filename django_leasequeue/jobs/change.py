@@ -6,11 +6,13 @@ dispatch that replaces them does: see duplicates.action_for().
 Locked rows are passed over, so that a change never waits for a claim, nor a claim for it.
 """
 
+from __future__ import annotations
+
 import json
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import Any, NamedTuple, TypedDict
+from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict
 
 from django.db import Error, IntegrityError, transaction
 from django.db.models import F, QuerySet
@@ -43,6 +45,9 @@ from django_leasequeue.tasks.job_spec import (
     when_due,
 )
 from django_leasequeue.tasks.options import check_priority
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 _DATA = ("args", "kwargs")
 # Columns whose former values the event tells.
@@ -124,7 +129,7 @@ class Wanted:
                 f"Say what to change: {', '.join(ChangeKeywords.__annotations__)}."
             )
 
-    def check_tasks(self, rows: QuerySet[Any], ids: Iterable[int]) -> None:
+    def check_tasks(self, rows: QuerySet[Job], ids: Iterable[int]) -> None:
         """Raise unless new arguments and queue fit the tasks of the pending jobs among these."""
         # Only SQLite has a rule for the time limit that a job inherits from its queue.
         queue = None if db.has_row_locks(rows) else self._columns.get("queue")
@@ -136,7 +141,7 @@ class Wanted:
                 if queue:
                     _check_move_on_sqlite(task, queue, timeout)
 
-    def check_expiries(self, rows: QuerySet[Any], ids: Iterable[int]) -> None:
+    def check_expiries(self, rows: QuerySet[Job], ids: Iterable[int]) -> None:
         """Raise ValueError if a pending job among these would expire before it is due."""
         if self._delay is None and "run_at" not in self._columns:
             return
@@ -242,7 +247,7 @@ def _dedup_columns(dedup: Dedup | None, now: datetime) -> dict[str, Any]:
     }
 
 
-def refusal(rows: QuerySet[Any], ids: Iterable[int], **wanted: Any) -> str | None:
+def refusal(rows: QuerySet[Job], ids: Iterable[int], **wanted: Any) -> str | None:
     """Return why change() would refuse this, for a form or a command; None if it would not."""
     try:
         checked, ids = Wanted(**wanted), list(ids)
@@ -337,7 +342,7 @@ def _change(
 
 
 def _change_with_id(
-    rows: QuerySet[Any], selection: Selection, wanted: Wanted, pk: int
+    rows: QuerySet[Job], selection: Selection, wanted: Wanted, pk: int
 ) -> Answer:
     """Change a job that needs a dedup id if it can have that; else return who has it."""
     found = [(job, wanted.columns_for(job)) for job in _locked(selection, wanted, [pk])]
@@ -370,7 +375,7 @@ def _needed_id(job: Any, new: dict[str, Any]) -> tuple[str, str] | None:
     return (queue, dedup_id) if is_new and dedup_id is not None else None
 
 
-def _write(rows: QuerySet[Any], found: list[tuple[Any, dict[str, Any]]]) -> None:
+def _write(rows: QuerySet[Job], found: list[tuple[Any, dict[str, Any]]]) -> None:
     """Write the new columns of jobs that the transaction has locked."""
     claimed = [job.pk for job, new in found if job.claims and set(new) & set(_DATA)]
     with_steps = _with_steps(rows, claimed)
@@ -414,7 +419,7 @@ def _gives_up_slot(job: Any, new: dict[str, Any]) -> bool:
     return has_other or new.get("run_at", job.now) > job.now
 
 
-def _with_steps(rows: QuerySet[Any], ids: list[int]) -> set[int]:
+def _with_steps(rows: QuerySet[Job], ids: list[int]) -> set[int]:
     """Return those of these jobs that have recorded steps in their round."""
     if not ids:
         return set()
@@ -436,7 +441,7 @@ def _before(job: Any, new: dict[str, Any]) -> dict[str, Any]:
     return was | data
 
 
-def _explain(rows: QuerySet[Any], ids: set[int], done: ChangeResult) -> None:
+def _explain(rows: QuerySet[Job], ids: set[int], done: ChangeResult) -> None:
     """Add to the result why these were not changed, as far as a read without a lock can tell."""
     statuses = dict(rows.filter(pk__in=ids).values_list("pk", "status"))
     pending = {pk for pk, status in statuses.items() if status == Status.PENDING}

@@ -4,11 +4,13 @@ Where the order of columns matters, it is said there: MySQL assigns from left to
 later expression sees what an earlier one has written.
 """
 
+from __future__ import annotations
+
 import json
 import logging
 from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
-from typing import Any, NamedTuple, assert_never
+from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
 
 from django.db.models import (
     Case,
@@ -39,6 +41,9 @@ from django_leasequeue.outcomes import (
 )
 from django_leasequeue.states import GROUP_WAITS, NO_DEPENDENCY_WAIT, Blocked, Status
 from django_leasequeue.tasks import job_spec
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 WORKERS_LOST = "django_leasequeue.exceptions.WorkersLost"
 _UNKNOWN_TASK = "django_leasequeue.exceptions.UnknownTask"
@@ -203,7 +208,7 @@ class _ValueByKey(Func):
 # What follows a run without an outcome, and what ends or restarts a job
 
 
-def rows_to_release(rows: QuerySet[Any]) -> QuerySet[Any]:
+def rows_to_release(rows: QuerySet[Job]) -> QuerySet[Job, Any]:
     """Return the rows with the columns that release_columns() and its callers read."""
     return rows.annotate(now=NOW).values_list(
         "pk",

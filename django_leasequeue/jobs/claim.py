@@ -37,11 +37,13 @@ runs a solo job, or waits for its other jobs to end before it runs one (worker/c
 while the database or the supervisor can't be reached (worker/child/claimer.py).
 """
 
+from __future__ import annotations
+
 from collections import Counter
 from collections.abc import Iterable
 from functools import partial
 from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
 from django.db import Error, transaction
@@ -58,6 +60,9 @@ from django_leasequeue.jobs.changes import log_changes, release_columns, rows_to
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.states import Blocked, Status
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 # Seconds for which a claim is repeated through passing trouble; the worker's loop asks again
 # anyway.
@@ -91,7 +96,7 @@ class Claim(NamedTuple):
 
 
 def claim(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     selection: QueueSelection,
     limit: int,
     token: UUID,
@@ -139,7 +144,7 @@ def claim(
 
 
 def _claim_likely(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     selection: QueueSelection,
     limit: int,
     token: UUID,
@@ -161,7 +166,7 @@ def _claim_likely(
 
 
 def _claim(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     selection: QueueSelection,
     limit: int,
     token: UUID,
@@ -242,7 +247,7 @@ def _written(token: UUID, worker: str, queue: str) -> dict[str, Any]:
 
 
 def _around_refusals(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     limit: int,
     targets: list[dict[str, Any]],
     unwritable: list[int],
@@ -267,8 +272,8 @@ def _around_refusals(
 
 
 def _due(
-    rows: QuerySet[Any], target: dict[str, Any], unwritable: list[int]
-) -> QuerySet[Any]:
+    rows: QuerySet[Job], target: dict[str, Any], unwritable: list[int]
+) -> QuerySet[Job, int]:
     """Return the ids of a lane's due jobs, in order."""
     lane = {name: target[name] for name in ("suspect", "queue", "priority")}
     lane |= (
@@ -282,7 +287,7 @@ def _due(
 
 
 def claim_job(
-    rows: QuerySet[Any], pk: int, token: UUID, worker: str
+    rows: QuerySet[Job], pk: int, token: UUID, worker: str
 ) -> ClaimedJob | None:
     """Take the job of this id for `worker` if it is pending, due or not, and return it.
 
@@ -295,7 +300,7 @@ def claim_job(
 
 
 def _claim_job(
-    rows: QuerySet[Any], pk: int, token: UUID, worker: str
+    rows: QuerySet[Job], pk: int, token: UUID, worker: str
 ) -> ClaimedJob | None:
     sent_at = clock.now()
     queue = rows.filter(pk=pk).values_list("queue", flat=True).first()
@@ -308,7 +313,7 @@ def _claim_job(
 
 
 def _claim_chosen(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     limit: int,
     targets: list[dict[str, Any]],
     unwritable: Iterable[int] = (),
@@ -372,7 +377,7 @@ def _jobs(
     return [job for *_, job in claimed]
 
 
-def _end_overdue(rows: QuerySet[Any], selection: QueueSelection) -> bool:
+def _end_overdue(rows: QuerySet[Job], selection: QueueSelection) -> bool:
     """Release jobs whose lease is past, and cancel expired ones; return whether more have expired.
 
     One statement if there is nothing to do.
@@ -391,7 +396,7 @@ def _end_overdue(rows: QuerySet[Any], selection: QueueSelection) -> bool:
     return any_due and expiry.sweep(rows)
 
 
-def _recover(rows: QuerySet[Any], lost: QuerySet[Any]) -> Counter[str]:
+def _recover(rows: QuerySet[Job], lost: QuerySet[Job]) -> Counter[str]:
     """Release these jobs in the transaction at hand; return how many slots became free by key."""
     freed: Counter[str] = Counter()
     for row in db.lock_available(rows_to_release(lost), through="leasequeue_lease"):

@@ -1,5 +1,7 @@
 """ClaimedJob: what a worker knows of a job that it has claimed. Light to make and to pass on."""
 
+from __future__ import annotations
+
 import hashlib
 import json
 import os
@@ -9,7 +11,7 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from math import inf
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django.db.models import Q, QuerySet
@@ -19,6 +21,9 @@ from django_leasequeue.clock import BOUNDS, Histogram
 from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.fields import read_json
 from django_leasequeue.states import Status
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 # Of a job: its `lease`, `buffer` and `renewed_at`.
 LeaseTerms = tuple[float, float, float]
@@ -203,7 +208,7 @@ def terms_of(jobs: list[ClaimedJob]) -> dict[LeaseTerms, list[int]]:
     return terms
 
 
-def lease_of(rows: QuerySet[Any], job: ClaimedJob) -> QuerySet[Any]:
+def lease_of(rows: QuerySet[Job], job: ClaimedJob) -> QuerySet[Job]:
     """Return the job's row while the lease is this claim's and lasts longer than the buffer."""
     return db.with_ids(
         rows,
@@ -214,7 +219,7 @@ def lease_of(rows: QuerySet[Any], job: ClaimedJob) -> QuerySet[Any]:
     )
 
 
-def own_row(rows: QuerySet[Any], job: ClaimedJob) -> QuerySet[Any]:
+def own_row(rows: QuerySet[Job], job: ClaimedJob) -> QuerySet[Job]:
     """Return the job's row while no other claim has it, whether the lease lasts or not."""
     return rows.filter(pk=job.id, processing_token=job.token, status=Status.RUNNING)
 
@@ -234,7 +239,7 @@ _ROW_NOW = (
 
 
 def read_leases(
-    rows: QuerySet[Any], ids: list[int], buffer: float
+    rows: QuerySet[Job], ids: list[int], buffer: float
 ) -> dict[int, dict[str, Any]]:
     """Return by id what the rows of these jobs say of their leases now, without a lock.
 
@@ -262,7 +267,7 @@ def why_lost(job: ClaimedJob, row: dict[str, Any] | None, unwritten: str) -> str
     return None if row["lasts"] else f"its lease ended before {unwritten}"
 
 
-def check_claim(rows: QuerySet[Any], job: ClaimedJob) -> None:
+def check_claim(rows: QuerySet[Job], job: ClaimedJob) -> None:
     """Raise JobRunAborted unless the row has the run's token, whether the lease lasts or not."""
     row = read_leases(rows, [job.id], job.buffer).get(job.id)
     if row is None or row["processing_token"] != job.token:

@@ -12,14 +12,19 @@ The writes are kept in Django's list of on_commit() callbacks, so that the rollb
 discards exactly those that were deferred, or applied early, inside it.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Collection, Iterable
 from contextvars import copy_context
 from itertools import count
-from typing import Any
+from typing import TYPE_CHECKING
 
 from django.db.models import QuerySet
 
 from django_leasequeue import db
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 Write = Callable[[set[int]], None]
 # Numbers the callbacks in the order of the calls that added them.
@@ -83,7 +88,7 @@ class _AppliedEarly(_Callback):
 
 
 def defer(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     write: Write,
     ids: Iterable[int],
     find_more: Callable[[], Iterable[int]] = set,
@@ -102,7 +107,7 @@ def defer(
         deferred()
 
 
-def apply_now(rows: QuerySet[Any], locked: Collection[int]) -> bool:
+def apply_now(rows: QuerySet[Job], locked: Collection[int]) -> bool:
     """Apply the deferred writes to jobs that the transaction has locked; return whether any."""
     callbacks = _callbacks(rows.db)
     if not callbacks or not locked:
@@ -116,7 +121,7 @@ def apply_now(rows: QuerySet[Any], locked: Collection[int]) -> bool:
     return bool(due)
 
 
-def jobs_with_writes(rows: QuerySet[Any], ids: Iterable[int]) -> set[int]:
+def jobs_with_writes(rows: QuerySet[Job], ids: Iterable[int]) -> set[int]:
     """Return those of these jobs for which the transaction has deferred a write."""
     return {pk for _, some in _due(_callbacks(rows.db), set(ids)) for pk in some}
 

@@ -8,10 +8,12 @@ dispatch locks the predecessor's row. Code that removes a row locks it first, an
 followers in a later statement, which sees each dispatch that had the lock before.
 """
 
+from __future__ import annotations
+
 from collections import defaultdict
 from collections.abc import Iterable
 from functools import cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.db.models import Max, Q, QuerySet
 from django.db.models.lookups import IsNull
@@ -25,6 +27,9 @@ from django_leasequeue.states import FINAL, Blocked, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import Place, PreparedJob
 
+if TYPE_CHECKING:
+    from django_leasequeue.models import Dependency, GroupWait, Job
+
 # The group in the GroupWait row of a waiting follower. No real group has this label, and workers
 # of release 0.1.0 never read rows with it.
 FOLLOWERS = ""
@@ -36,15 +41,15 @@ UNFINISHED = [Status.PENDING, Status.RUNNING]
 _LONGEST_TRANSACTION = 3600
 
 
-def table(rows: QuerySet[Any]) -> QuerySet[Any]:
+def table(rows: QuerySet[Job]) -> QuerySet[Dependency]:
     """Return all dependencies in the database of these jobs."""
-    model = rows.model._meta.get_field("dependencies").related_model
+    model: type[Dependency] = db.get_sibling_model(rows.model, "Dependency")
     return model._base_manager.using(rows.db)
 
 
-def waits(rows: QuerySet[Any]) -> QuerySet[Any]:
+def waits(rows: QuerySet[Job]) -> QuerySet[GroupWait]:
     """Return all GroupWait rows in the database of these jobs."""
-    model = rows.model._meta.get_field("group_wait").related_model
+    model: type[GroupWait] = db.get_sibling_model(rows.model, "GroupWait")
     return model._base_manager.using(rows.db)
 
 
@@ -52,7 +57,7 @@ def waits(rows: QuerySet[Any]) -> QuerySet[Any]:
 
 
 def store(
-    rows: QuerySet[Any], wanted: list[PreparedJob], jobs: list[Any], new: Iterable[int]
+    rows: QuerySet[Job], wanted: list[PreparedJob], jobs: list[Any], new: Iterable[int]
 ) -> None:
     """Store what the new followers of a batch wait for, in the transaction that inserts them.
 
@@ -82,7 +87,8 @@ def store(
             dependencies.append(
                 model(job_id=pk, even_if_failed=follows.even_if_failed, **target)
             )
-    ids = {one.predecessor_id for one in dependencies} - {None} - inserted
+    followed = (one.predecessor_id for one in dependencies)
+    ids = {pk for pk in followed if pk is not None} - inserted
     groups = {one.group for one in dependencies} - {None}
     members_of = _lock_predecessors(rows, ids, groups, inserted)
     _check_identities(rows, identities)
@@ -95,7 +101,7 @@ def store(
 
 
 def _lock_predecessors(
-    rows: QuerySet[Any], ids: set[int], groups: set[str], inserted: set[int]
+    rows: QuerySet[Job], ids: set[int], groups: set[str], inserted: set[int]
 ) -> dict[str, list[int]]:
     """Lock the predecessors that retention could remove before this transaction commits.
 
@@ -128,7 +134,7 @@ def _lock_predecessors(
     return members_of
 
 
-def _check_identities(rows: QuerySet[Any], identities: list[dict[str, Any]]) -> None:
+def _check_identities(rows: QuerySet[Job], identities: list[dict[str, Any]]) -> None:
     """Raise JobGone if another job has the id of a predecessor: see identity.py."""
     expected = {(one["pk"], one["nonce"]) for one in identities if "nonce" in one}
     found: set[tuple[int, int | None]] = set()
@@ -149,24 +155,24 @@ def _is_kept_long(task: str, queue: str) -> bool:
     )
 
 
-def _store_waits(rows: QuerySet[Any], ids: set[int]) -> None:
+def _store_waits(rows: QuerySet[Job], ids: set[int]) -> None:
     model = waits(rows).model
     new = [model(job_id=pk, group=FOLLOWERS) for pk in sorted(ids)]
     # A follower that was cancelled and retried may still have its row.
     waits(rows).bulk_create(new, batch_size=ROWS, ignore_conflicts=True)
 
 
-def is_follower(rows: QuerySet[Any]) -> IsNull:
+def is_follower(rows: QuerySet[Job]) -> IsNull:
     """Return the expression for whether a job was dispatched with `after`."""
     return IsNull(db.first_match(table(rows), "pk", "job_id", "id"), False)
 
 
-def is_predecessor(rows: QuerySet[Any]) -> IsNull:
+def is_predecessor(rows: QuerySet[Job]) -> IsNull:
     """Return the expression for whether another job's `after` named a job."""
     return IsNull(db.first_match(table(rows), "pk", "predecessor_id", "job_id"), False)
 
 
-def wait_again(rows: QuerySet[Any], followers: set[int]) -> None:
+def wait_again(rows: QuerySet[Job], followers: set[int]) -> None:
     """Block these followers, in the transaction that retries them by hand."""
     if followers:
         db.with_ids(rows, followers).update(blocked=Blocked.AWAITS_JOBS)
@@ -176,7 +182,7 @@ def wait_again(rows: QuerySet[Any], followers: set[int]) -> None:
 # Retention
 
 
-def is_needed(rows: QuerySet[Any]) -> Q:
+def is_needed(rows: QuerySet[Job]) -> Q:
     """Return the condition that a job has a follower which has not ended."""
     unfinished = db.without_index(Q(job__status__in=UNFINISHED), using=rows.db)
     live = table(rows).filter(unfinished)
@@ -186,13 +192,13 @@ def is_needed(rows: QuerySet[Any]) -> Q:
     return Q(IsNull(by_id, False)) | Q(IsNull(by_group, False))
 
 
-def needed(rows: QuerySet[Any], ids: Iterable[int]) -> set[int]:
+def needed(rows: QuerySet[Job], ids: Iterable[int]) -> set[int]:
     """Return the finished jobs among these whose rows a follower still needs."""
     finished = db.with_ids(rows, ids, status__in=sorted(FINAL)).order_by()
     return set(finished.filter(is_needed(rows)).values_list("pk", flat=True))
 
 
-def before_removal(rows: QuerySet[Any], ids: list[int]) -> set[int]:
+def before_removal(rows: QuerySet[Job], ids: list[int]) -> set[int]:
     """Return the locked jobs that must stay, and record the others as members of their groups."""
     kept = needed(rows, ids)
     going = db.with_ids(rows, set(ids) - kept, group__isnull=False).order_by()
@@ -207,16 +213,17 @@ def before_removal(rows: QuerySet[Any], ids: list[int]) -> set[int]:
 # Reading
 
 
-def named_by(rows: QuerySet[Any], pk: int, most: int) -> list[int | str]:
+def named_by(rows: QuerySet[Job], pk: int, most: int) -> list[int | str]:
     """Return the first job ids and group labels that this job's `after` named."""
     own = table(rows).filter(job_id=pk).order_by("pk")
     return [
-        job or group for job, group in own.values_list("predecessor_id", "group")[:most]
+        job or group or ""
+        for job, group in own.values_list("predecessor_id", "group")[:most]
     ]
 
 
 def cancelled_followers(
-    rows: QuerySet[Any], ids: Iterable[int], most: int
+    rows: QuerySet[Job], ids: Iterable[int], most: int
 ) -> list[int]:
     """Return the first cancelled jobs that follow these, directly or through cancelled jobs."""
     is_cancelled = db.without_index(Q(job__status=Status.CANCELLED), using=rows.db)
@@ -237,7 +244,7 @@ def cancelled_followers(
 
 
 def followers_of(
-    rows: QuerySet[Any], pk: int | None, group: str | None, most: int | None = None
+    rows: QuerySet[Job], pk: int | None, group: str | None, most: int | None = None
 ) -> list[int]:
     """Return the ids of the first jobs that follow this job or this group."""
     ids = table(rows).order_by("job_id").values_list("job_id", flat=True)

@@ -14,13 +14,15 @@ InnoDB, and at REPEATABLE READ only a locking read through that entry can see th
 whatever removes a job skips it while its entry is locked: see db.locks.lock_dedup_entries().
 """
 
+from __future__ import annotations
+
 import logging
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
 from functools import partial
 from itertools import compress
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.core.exceptions import ObjectDoesNotExist
 from django.db import Error, IntegrityError, transaction
@@ -44,6 +46,9 @@ from django_leasequeue.signals import job_dispatched
 from django_leasequeue.states import Blocked
 from django_leasequeue.tasks.job_spec import Place, PreparedJob, Series
 
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
+
 # Seconds that a dispatch may take to be decided. A lost race is decided within milliseconds;
 # this bounds a storm of rivals and one that does not commit, below the 30 s that web servers
 # give a request by default.
@@ -64,7 +69,7 @@ def _left(deadline: float) -> float:
     return max(0.05, deadline - clock.now())
 
 
-def dispatch(rows: QuerySet[Any], wanted: PreparedJob) -> tuple[Any, DispatchOutcome]:
+def dispatch(rows: QuerySet[Job], wanted: PreparedJob) -> tuple[Any, DispatchOutcome]:
     """Dispatch one job; return it, or the holder of its dedup id, and what was done.
 
     Raises DedupConflict or DispatchConflict, and IntegrityError for a violation of anything
@@ -75,7 +80,7 @@ def dispatch(rows: QuerySet[Any], wanted: PreparedJob) -> tuple[Any, DispatchOut
     return _store(rows, wanted)
 
 
-def _store(rows: QuerySet[Any], wanted: PreparedJob) -> tuple[Any, DispatchOutcome]:
+def _store(rows: QuerySet[Job], wanted: PreparedJob) -> tuple[Any, DispatchOutcome]:
     if not wanted.is_one_row:
         return _store_many(rows, [wanted])[0]  # in one transaction
     if wanted.sqlite_problem and not db.has_row_locks(rows):
@@ -87,7 +92,7 @@ def _store(rows: QuerySet[Any], wanted: PreparedJob) -> tuple[Any, DispatchOutco
 
 
 def _pass_one(
-    rows: QuerySet[Any], wanted: PreparedJob, deadline: float, hidden: bool
+    rows: QuerySet[Job], wanted: PreparedJob, deadline: float, hidden: bool
 ) -> tuple[Any, DispatchOutcome] | None:
     """Look up the holder without a lock, then decide; None if the holder changed in between.
 
@@ -124,7 +129,7 @@ def _is_manual(connection: Any) -> bool:
 
 
 def _decide_locked(
-    rows: QuerySet[Any], wanted: PreparedJob, holder: Any, fresh: bool
+    rows: QuerySet[Job], wanted: PreparedJob, holder: Job, fresh: bool
 ) -> tuple[Any, DispatchOutcome] | None:
     """Lock the holder by primary key, check it again, and write; None if it has changed."""
     key = (holder.queue, holder.dedup_id)
@@ -146,7 +151,7 @@ def _decide_locked(
 
 
 def dispatch_many(
-    rows: QuerySet[Any], wanted: list[PreparedJob]
+    rows: QuerySet[Job], wanted: list[PreparedJob]
 ) -> list[tuple[Any, ...]]:
     """Dispatch many jobs in one transaction; return (job, outcome) of each, in order.
 
@@ -167,13 +172,13 @@ def is_plain(series: Series) -> bool:
     return len(series.args) > 1 and not (needs_more or _is_observed())
 
 
-def dispatch_series(rows: QuerySet[Any], series: Series) -> list[Any]:
+def dispatch_series(rows: QuerySet[Job], series: Series) -> list[Any]:
     """Store a plain series as dispatch_many() would, but column by column; return its jobs."""
     return db.retry_transient(rows.db, TIME_LIMIT, insert_series, rows, series)
 
 
 def _store_many(
-    rows: QuerySet[Any], wanted: list[PreparedJob]
+    rows: QuerySet[Job], wanted: list[PreparedJob]
 ) -> list[tuple[Any, ...]]:
     for one in wanted:
         if one.sqlite_problem and not db.has_row_locks(rows):
@@ -187,7 +192,7 @@ def _store_many(
 
 
 def _insert_all(
-    rows: QuerySet[Any], wanted: list[PreparedJob]
+    rows: QuerySet[Job], wanted: list[PreparedJob]
 ) -> list[tuple[Any, ...]]:
     with db.write_transaction(rows):
         jobs = _insert_new(rows, wanted)
@@ -196,7 +201,7 @@ def _insert_all(
     return [(job, DispatchOutcome.ADDED) for job in jobs]
 
 
-def _insert_new(rows: QuerySet[Any], wanted: list[PreparedJob]) -> list[Any]:
+def _insert_new(rows: QuerySet[Job], wanted: list[PreparedJob]) -> list[Any]:
     """Insert jobs with all that belongs to them except their dependencies; return them."""
     jobs = insert_many(rows, wanted)
     store_group_waits(rows, wanted, jobs)
@@ -206,14 +211,14 @@ def _insert_new(rows: QuerySet[Any], wanted: list[PreparedJob]) -> list[Any]:
 
 
 def _pass_many(
-    rows: QuerySet[Any], wanted: list[PreparedJob], deadline: float, hidden: bool
+    rows: QuerySet[Job], wanted: list[PreparedJob], deadline: float, hidden: bool
 ) -> list[tuple[Any, ...]] | None:
     """Decide a batch in one transaction; None if a holder changed before it was locked."""
     connection = transaction.get_connection(rows.db)
     inside, is_manual = db.in_transaction(connection), _is_manual(connection)
     followed = _followed_ids(wanted)
 
-    def must_lock(holder: Any, one: PreparedJob) -> bool:
+    def must_lock(holder: Job, one: PreparedJob) -> bool:
         return is_manual or one.key in followed or needs_lock(holder, [one], inside)
 
     with db.bounded_transaction(rows.db, _left(deadline)):
@@ -263,7 +268,7 @@ def _may_cancel_a_holder(wanted: list[PreparedJob], known: Holders) -> bool:
 
 
 def _decide_many(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     wanted: list[PreparedJob],
     known: Holders,
     fresh: bool,
@@ -333,7 +338,7 @@ def positions_by_id(wanted: list[PreparedJob]) -> Places:
     return found
 
 
-def find(rows: QuerySet[Any], keys: Places, hidden: bool) -> Holders:
+def find(rows: QuerySet[Job], keys: Places, hidden: bool) -> Holders:
     """Return the holders of the ids. `hidden`: by a locking read, see duplicates.find_holder()."""
     ids_of: dict[str, list[str]] = {}
     for queue, dedup_id in sorted(keys):
@@ -366,7 +371,7 @@ def check_tasks(known: Holders, wanted: list[PreparedJob], keys: Places) -> None
                 )
 
 
-def needs_lock(holder: Any, specs: list[PreparedJob], inside: bool) -> bool:
+def needs_lock(holder: Job, specs: list[PreparedJob], inside: bool) -> bool:
     """Whether these dispatches change the holder or take its id, and so have to lock its row.
 
     `inside`: whether they are made in the caller's transaction.
@@ -376,7 +381,7 @@ def needs_lock(holder: Any, specs: list[PreparedJob], inside: bool) -> bool:
     return any(duplicates.needs_lock(holder, one, inside) for one in specs)
 
 
-def lock(rows: QuerySet[Any], to_lock: Holders, fresh: bool) -> Holders | None:
+def lock(rows: QuerySet[Job], to_lock: Holders, fresh: bool) -> Holders | None:
     """Lock holders by ascending primary key and return them as they are now.
 
     Returns None if one has changed since it was read; then the transaction at hand, or its
@@ -416,7 +421,7 @@ def _slices(items: list[Any]) -> Iterator[list[Any]]:
 
 def retry_until_decided(
     one_pass: Callable[[float, bool], T | None],
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     wanted: list[PreparedJob],
 ) -> T:
     """Call `one_pass(deadline, hidden)` until it decides, and return its decision.
@@ -501,7 +506,7 @@ def _is_observed() -> bool:
 
 
 def _observed(
-    rows: QuerySet[Any], wanted: list[PreparedJob], store: Callable[[], list[Any]]
+    rows: QuerySet[Job], wanted: list[PreparedJob], store: Callable[[], list[Any]]
 ) -> list[Any]:
     """Call `store()` in a span, and announce the new jobs once they are committed."""
     done = conf.tracer.dispatch(wanted, store) if conf.tracing else store()

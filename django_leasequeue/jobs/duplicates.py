@@ -4,9 +4,11 @@ A change is decided and written under the lock of the holder's row. The count of
 dispatch never waits for a lock, since such a dispatch has nothing else to do.
 """
 
+from __future__ import annotations
+
 from collections import Counter, defaultdict
 from datetime import datetime, timedelta
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import transaction
 from django.db.models import F, QuerySet, Value
@@ -23,6 +25,9 @@ from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import PreparedJob
 
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
+
 # Seconds for which a skipped dispatch tries to count itself on a locked row: many times what a
 # rival dispatch, a claim or a settle takes, and too short to slow a request down.
 COUNTING = 0.25
@@ -35,7 +40,7 @@ _CLAIMED_AHEAD = timedelta(seconds=10)
 
 
 def find_holder(
-    rows: QuerySet[Any], wanted: PreparedJob, *, locking: bool = False
+    rows: QuerySet[Job], wanted: PreparedJob, *, locking: bool = False
 ) -> Any:
     """Return the job that has the wanted id, whether it still holds it or not; else None.
 
@@ -46,7 +51,7 @@ def find_holder(
     return db.find_holder(rows, queue, dedup_id, locking=locking)
 
 
-def check_task(holder: Any, wanted: PreparedJob) -> None:
+def check_task(holder: Job, wanted: PreparedJob) -> None:
     """Raise DedupConflict if the holder is a job of another task."""
     try:
         name = registry.get(holder.task).name
@@ -72,7 +77,7 @@ class DuplicateAction(NamedTuple):
     columns: dict[str, Any]
 
 
-def action_for(wanted: PreparedJob, holder: Any) -> DuplicateAction:
+def action_for(wanted: PreparedJob, holder: Job) -> DuplicateAction:
     """Return what the rules of the dispatch do to this holder.
 
     All that is asked for and possible is done; the outcome names the first that applies of
@@ -114,7 +119,7 @@ def action_for(wanted: PreparedJob, holder: Any) -> DuplicateAction:
     return DuplicateAction(outcome, columns)
 
 
-def _may_expire_while_claimed(holder: Any) -> bool:
+def _may_expire_while_claimed(holder: Job) -> bool:
     """Whether a worker may give the job back unstarted after its expiry.
 
     Its row does not tell whether it has started, so it keeps its dedup id.
@@ -137,7 +142,7 @@ def _later_expiry(wanted: PreparedJob) -> Greatest | None:
     return Greatest("expires_at", new, output_field=field)
 
 
-def _key_columns(wanted: PreparedJob, holder: Any) -> dict[str, Any]:
+def _key_columns(wanted: PreparedJob, holder: Job) -> dict[str, Any]:
     """Return the columns of the limits that the new arguments make, if they differ."""
     names = ("concurrency_key", "concurrency_limit", "limits")
     columns = {name: wanted.values[name] for name in names}
@@ -147,7 +152,7 @@ def _key_columns(wanted: PreparedJob, holder: Any) -> dict[str, Any]:
     return {**columns, "blocked": changes.without_limit_wait(columns["limits"])}
 
 
-def needs_lock(holder: Any, wanted: PreparedJob, inside: bool) -> bool:
+def needs_lock(holder: Job, wanted: PreparedJob, inside: bool) -> bool:
     """Whether the dispatch has to lock this holder, which still holds its id.
 
     Every change is made under the lock, with one exception `inside` the caller's transaction: the
@@ -163,7 +168,7 @@ def needs_lock(holder: Any, wanted: PreparedJob, inside: bool) -> bool:
 
 
 def write_locked(
-    rows: QuerySet[Any], holder: Any, wanted: PreparedJob, answer: DuplicateAction
+    rows: QuerySet[Job], holder: Job, wanted: PreparedJob, answer: DuplicateAction
 ) -> None:
     """Change a holder that the transaction has locked, and count the dispatch."""
     if answer.outcome is DispatchOutcome.REPLACED and not wanted.rules.postpone:
@@ -177,7 +182,7 @@ def write_locked(
     _show(holder, answer.columns | _counted())
 
 
-def extend_on_commit(rows: QuerySet[Any], holder: Any) -> None:
+def extend_on_commit(rows: QuerySet[Job], holder: Job) -> None:
     """Restart a running holder's window now, but write that once the caller has committed."""
     now, field = db.database_now(rows.db), UTCDateTimeField()
     end = Value(now + holder.dedup_ttl, field)
@@ -199,7 +204,7 @@ def extend_on_commit(rows: QuerySet[Any], holder: Any) -> None:
     _show(holder, columns)
 
 
-def count_on_commit(rows: QuerySet[Any], holder: Any) -> None:
+def count_on_commit(rows: QuerySet[Job], holder: Job) -> None:
     """Count a skipped dispatch after the caller's commit, if any, unless the row stays locked."""
 
     def count() -> None:
@@ -213,7 +218,7 @@ def count_on_commit(rows: QuerySet[Any], holder: Any) -> None:
 
 
 def count_many(
-    rows: QuerySet[Any], skipped: Counter[Any], *, unlocked: set[int]
+    rows: QuerySet[Job], skipped: Counter[Any], *, unlocked: set[int]
 ) -> None:
     """Count skipped dispatches by job: of locked jobs now, of the others after the commit."""
     now: dict[int, list[int]] = defaultdict(list)
@@ -239,7 +244,7 @@ def _counted(times: int = 1) -> dict[str, Any]:
     }
 
 
-def _show(holder: Any, columns: dict[str, Any]) -> None:
+def _show(holder: Job, columns: dict[str, Any]) -> None:
     """Let the instance show what was written."""
     for name, value in columns.items():
         if hasattr(value, "resolve_expression"):
@@ -249,7 +254,7 @@ def _show(holder: Any, columns: dict[str, Any]) -> None:
             setattr(holder, name, value)
 
 
-def release_ids(rows: QuerySet[Any], holders: list[Any]) -> None:
+def release_ids(rows: QuerySet[Job], holders: list[Any]) -> None:
     """Take the dedup ids from jobs that hold them no longer, and that the caller has locked."""
     expiry.cancel_holders(rows, holders)
     db.with_ids(rows, [holder.pk for holder in holders]).update(**released())

@@ -7,11 +7,13 @@ Workers find such jobs through the table Expiry, wherever they wait: for their t
 jobs or a paused queue. Locked rows are passed over, so any number of workers may do this at once.
 """
 
+from __future__ import annotations
+
 from collections import Counter
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.db import transaction
 from django.db.models import F, Q, QuerySet, Value
@@ -24,6 +26,10 @@ from django_leasequeue.jobs import changes
 from django_leasequeue.jobs.actions import RERUN_FOR, batches
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.job_spec import PreparedJob
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
+    from django_leasequeue.models.job import Expiry
 
 # Jobs in one transaction.
 ROWS = 500
@@ -65,7 +71,7 @@ def refuse_if_due_too_late(using: str, wanted: list[PreparedJob]) -> None:
 
 
 def refuse_if_holder_is_due_too_late(
-    using: str, holder: Any, wanted: PreparedJob
+    using: str, holder: Job, wanted: PreparedJob
 ) -> None:
     """Raise ValueError if a replace would make a delayed holder expire before it is due."""
     if wanted.expires is None or holder.started_at is not None:
@@ -84,19 +90,19 @@ def refuse_if_holder_is_due_too_late(
         )
 
 
-def checks_of(rows: QuerySet[Any]) -> QuerySet[Any]:
+def checks_of(rows: QuerySet[Job]) -> QuerySet[Expiry]:
     """Return the rows of Expiry in the database of these jobs."""
     # By name, since the models import this file.
     meta = rows.model._meta
     return QuerySet(meta.apps.get_model(meta.app_label, "Expiry"), using=rows.db)
 
 
-def due_checks(rows: QuerySet[Any]) -> QuerySet[Any]:
+def due_checks(rows: QuerySet[Job]) -> QuerySet[Expiry]:
     """Return the rows of Expiry whose time has come, the oldest first."""
     return checks_of(rows).filter(check_at__lte=db.DatabaseNow()).order_by("check_at")
 
 
-def plan_checks(rows: QuerySet[Any], times: dict[int, datetime | timedelta]) -> None:
+def plan_checks(rows: QuerySet[Job], times: dict[int, datetime | timedelta]) -> None:
     """Have workers check jobs at these times, by id. A timedelta counts from now."""
     checks = checks_of(rows)
     features = transaction.get_connection(rows.db).features
@@ -116,13 +122,13 @@ def _check_at(when: datetime | timedelta) -> Any:
     return Least(Value(when, field), db.DatabaseNow(_AT_THE_LATEST), output_field=field)
 
 
-def next_check_in(rows: QuerySet[Any]) -> float | None:
+def next_check_in(rows: QuerySet[Job]) -> float | None:
     """Return the seconds until the next check is due; None if none is planned."""
     first = checks_of(rows).order_by("check_at").values_list("check_at", NOW).first()
     return None if first is None else (first[0] - first[1]).total_seconds()
 
 
-def sweep(rows: QuerySet[Any]) -> bool:
+def sweep(rows: QuerySet[Job]) -> bool:
     """Make the checks that are due, for half a second; return whether more may be due."""
     ends = clock.now() + _SWEEP_FOR
     while _check_some(rows) == ROWS:
@@ -131,7 +137,7 @@ def sweep(rows: QuerySet[Any]) -> bool:
     return False
 
 
-def _check_some(rows: QuerySet[Any]) -> int:
+def _check_some(rows: QuerySet[Job]) -> int:
     """Make the first checks that are due, in one transaction; return how many."""
     checks = checks_of(rows)
     # Found without a lock, then locked by primary key, as a dispatch locks them.
@@ -150,7 +156,7 @@ def _check_some(rows: QuerySet[Any]) -> int:
 
 
 def _may_still_expire(
-    rows: QuerySet[Any], ids: list[int]
+    rows: QuerySet[Job], ids: list[int]
 ) -> dict[int, datetime | timedelta]:
     """Return those of these jobs that need another check, each with the wait for it."""
     waits = Q(status=Status.PENDING, started_at__isnull=True)
@@ -161,7 +167,7 @@ def _may_still_expire(
     return {pk: at - now if at > now else _SOON for pk, at, now in times}
 
 
-def cancel_among(rows: QuerySet[Any], ids: Iterable[int]) -> None:
+def cancel_among(rows: QuerySet[Job], ids: Iterable[int]) -> None:
     """Cancel those of any number of jobs that have expired; write nothing if none has."""
     for some in batches(ids):
         expired = db.with_ids(rows, some, **_EXPIRED)
@@ -169,7 +175,7 @@ def cancel_among(rows: QuerySet[Any], ids: Iterable[int]) -> None:
             db.retry_transient(rows.db, RERUN_FOR, cancel, rows, some)
 
 
-def cancel(rows: QuerySet[Any], ids: Iterable[int]) -> None:
+def cancel(rows: QuerySet[Job], ids: Iterable[int]) -> None:
     """Cancel those of these jobs that have expired and that no other transaction has locked."""
     expired = db.with_ids(rows, ids, **_EXPIRED).order_by("pk")
     parts = db.apart_if_refused(expired, partial(_cancel, rows))
@@ -177,7 +183,7 @@ def cancel(rows: QuerySet[Any], ids: Iterable[int]) -> None:
     slots.freed_on_commit(rows, sum(parts, Counter()))
 
 
-def _cancel(rows: QuerySet[Any], expired: QuerySet[Any]) -> Counter[str]:
+def _cancel(rows: QuerySet[Job], expired: QuerySet[Job]) -> Counter[str]:
     found = db.lock_available(expired.values_list("pk", "concurrency_key", NOW))
     if found:
         columns = changes.cancelled() | changes.event(changes.EXPIRED, found[0][-1])
@@ -187,7 +193,7 @@ def _cancel(rows: QuerySet[Any], expired: QuerySet[Any]) -> Counter[str]:
     return Counter(key for _, key, _ in found if key is not None)
 
 
-def cancel_holders(rows: QuerySet[Any], holders: Iterable[Any]) -> None:
+def cancel_holders(rows: QuerySet[Job], holders: Iterable[Any]) -> None:
     """Cancel the expired jobs among the locked holders, which are about to lose their dedup ids.
 
     Else one could start beside its successor, by a claim that read the clock before it expired.

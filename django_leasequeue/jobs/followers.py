@@ -8,12 +8,14 @@ Workers also sweep over all waiting followers, in case a process died before its
 Nothing is counted down. Each decision is read from the predecessors' rows, so a crash loses none.
 """
 
+from __future__ import annotations
+
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from functools import cache, partial
 from heapq import nsmallest
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db.models import Count, Max, Min, Q, QuerySet
 
@@ -23,6 +25,9 @@ from django_leasequeue.jobs import changes, dependencies, members
 from django_leasequeue.jobs.actions import batches
 from django_leasequeue.jobs.dependencies import FOLLOWERS, REMOVED, UNFINISHED
 from django_leasequeue.states import Blocked, Status
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 # Jobs in one statement or transaction.
 ROWS = 500
@@ -64,7 +69,7 @@ class Progress:
         return self.failure is not None or self.incomplete_group is not None
 
 
-def check(rows: QuerySet[Any], backlog: Backlog, seconds: float) -> int:
+def check(rows: QuerySet[Job], backlog: Backlog, seconds: float) -> int:
     """Work off the backlog for about so many seconds; return how many followers may start now."""
     deadline = clock.now() + seconds
     started, busy = 0, set[int]()
@@ -100,12 +105,12 @@ def check(rows: QuerySet[Any], backlog: Backlog, seconds: float) -> int:
     return started
 
 
-def _waiting_after(rows: QuerySet[Any], pk: int) -> list[int]:
+def _waiting_after(rows: QuerySet[Job], pk: int) -> list[int]:
     waits = dependencies.waits(rows).filter(group=FOLLOWERS, job_id__gt=pk)
     return list(waits.order_by("job_id").values_list("job_id", flat=True)[:ROWS])
 
 
-def _affected_by(rows: QuerySet[Any], ended: list[int]) -> set[int]:
+def _affected_by(rows: QuerySet[Job], ended: list[int]) -> set[int]:
     """Return the followers whose wait the end of these jobs may have ended.
 
     A success can't while the newest predecessor is unfinished. That one mostly ends last, so the
@@ -124,14 +129,14 @@ def _affected_by(rows: QuerySet[Any], ended: list[int]) -> set[int]:
 
     by_group = table.filter(group__in={group for *_, group in jobs} - {None})
     if followed := set(by_group.values_list("group", flat=True).distinct()):
-        theirs = unordered.filter(group__in=followed).values_list("group")
-        groups = _with_ended_newest(rows, theirs.annotate(Max("pk")))
+        members = unordered.filter(group__in=followed).values_list("group")
+        groups = _with_ended_newest(rows, members.annotate(Max("pk")))
         groups |= followed & {group for pk, _, group in jobs if pk not in succeeded}
         found.update(table.filter(group__in=groups).values_list("job_id", flat=True))
     return found
 
 
-def _with_ended_newest(rows: QuerySet[Any], pairs: Iterable[Any]) -> set[Any]:
+def _with_ended_newest(rows: QuerySet[Job], pairs: Iterable[Any]) -> set[Any]:
     """Return the keys of those pairs (key, job id) whose job neither waits nor runs."""
     newest = dict(pairs)
     left = db.with_ids(rows, newest.values(), status__in=UNFINISHED).order_by()
@@ -139,7 +144,7 @@ def _with_ended_newest(rows: QuerySet[Any], pairs: Iterable[Any]) -> set[Any]:
     return {key for key, pk in newest.items() if pk not in unfinished}
 
 
-def progress_of(rows: QuerySet[Any], claims: dict[int, int]) -> dict[int, Progress]:
+def progress_of(rows: QuerySet[Job], claims: dict[int, int]) -> dict[int, Progress]:
     """Read how far the predecessors of these followers are. `claims`: `Job.claims` by id."""
     named = list(
         dependencies.table(rows)
@@ -190,7 +195,7 @@ class Stopped(NamedTuple):
     cancelled_again: list[int]
 
 
-def stopped_after_retry(rows: QuerySet[Any], retried: Collection[int]) -> Stopped:
+def stopped_after_retry(rows: QuerySet[Job], retried: Collection[int]) -> Stopped:
     """Return the followers that stay cancelled although these jobs were retried."""
     again: set[int] = set()
     for some in batches(retried):
@@ -202,7 +207,7 @@ def stopped_after_retry(rows: QuerySet[Any], retried: Collection[int]) -> Stoppe
 
 
 def _count_removed(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     of_group: dict[str, list[Any]],
     group: str,
     member_count: int,
@@ -214,7 +219,7 @@ def _count_removed(
     return max(0, member_count - sum(count for _, _, count, _ in of_group[group]))
 
 
-def _statuses_of(rows: QuerySet[Any], groups: set[str]) -> dict[str, list[Any]]:
+def _statuses_of(rows: QuerySet[Job], groups: set[str]) -> dict[str, list[Any]]:
     """Return for each group (status, lowest id, count, highest id) of its jobs."""
     found = defaultdict(list)
     if groups:
@@ -227,7 +232,7 @@ def _statuses_of(rows: QuerySet[Any], groups: set[str]) -> dict[str, list[Any]]:
     return found
 
 
-def _decide(rows: QuerySet[Any], ids: list[int]) -> tuple[set[int], set[int], set[int]]:
+def _decide(rows: QuerySet[Job], ids: list[int]) -> tuple[set[int], set[int], set[int]]:
     """End the waits that are over. Return the followers: started, cancelled, to check again."""
     waits = dependencies.waits(rows)
     listed = waits.filter(pk__in=ids, group=FOLLOWERS).values_list("pk", flat=True)
@@ -262,7 +267,7 @@ def _decide(rows: QuerySet[Any], ids: list[int]) -> tuple[set[int], set[int], se
     return started, cancelled, over - done
 
 
-def _links_after(rows: QuerySet[Any], failing: set[int]) -> dict[int, int]:
+def _links_after(rows: QuerySet[Job], failing: set[int]) -> dict[int, int]:
     """Return {follower: predecessor} for the chains after these jobs, in order, up to one batch.
 
     A long chain is then cancelled with one read for each link, instead of one transaction.
@@ -286,7 +291,7 @@ class _EndedWaits(NamedTuple):
 
 
 def _end_waits(
-    rows: QuerySet[Any], links: dict[int, int], followers: QuerySet[Any]
+    rows: QuerySet[Job], links: dict[int, int], followers: QuerySet[Job]
 ) -> _EndedWaits:
     """Lock these followers, read their predecessors again, and start or cancel them.
 
@@ -320,7 +325,7 @@ def _end_waits(
 
 
 def _confirm_failures(
-    rows: QuerySet[Any], progress: dict[int, Progress]
+    rows: QuerySet[Job], progress: dict[int, Progress]
 ) -> dict[int, dict[str, Any]]:
     """Lock the unsuccessful predecessors; return the event's facts for each follower to cancel.
 
@@ -357,7 +362,7 @@ def _confirm_failures(
 
 
 def lasting_failures(
-    rows: QuerySet[Any], failures: dict[int, dict[str, Any]]
+    rows: QuerySet[Job], failures: dict[int, dict[str, Any]]
 ) -> dict[int, dict[str, Any]]:
     """Return the failures whose job still has the recorded status: see changes.failure_before()."""
     ids = {one["job"] for one in failures.values() if isinstance(one["job"], int)}

@@ -9,12 +9,14 @@ process that died before its look.
 The same look checks jobs that were dispatched with `after`: see followers.py.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from math import inf
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from django.db import connections
 from django.db.models import Count, Max, Min, QuerySet
@@ -27,6 +29,9 @@ from django_leasequeue.jobs.dependencies import FOLLOWERS, UNFINISHED, waits
 from django_leasequeue.jobs.followers import Backlog
 from django_leasequeue.states import FINAL, GROUP_WAITS, Blocked, Status
 from django_leasequeue.tasks.job_spec import LONGEST_GROUP
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 # Groups in one look; the next look goes on from there.
 GROUPS = 500
@@ -65,7 +70,7 @@ class GroupState:
     has_followers: bool = False
 
 
-def start(rows: QuerySet[Any], seen: GroupState | None = None) -> GroupCheck:
+def start(rows: QuerySet[Job], seen: GroupState | None = None) -> GroupCheck:
     """Let jobs start whose group is done; a group without jobs is done, too.
 
     Several processes may look at once: each job is started once. Raises the database's error.
@@ -92,7 +97,7 @@ def start(rows: QuerySet[Any], seen: GroupState | None = None) -> GroupCheck:
 
 
 def start_on_commit(
-    rows: QuerySet[Any], *, ended: Iterable[int] = (), waiting: Iterable[int] = ()
+    rows: QuerySet[Job], *, ended: Iterable[int] = (), waiting: Iterable[int] = ()
 ) -> None:
     """Call start() after the commit of the caller's transaction; else a worker's look does it.
 
@@ -103,7 +108,7 @@ def start_on_commit(
     db.on_commit(partial(start, rows, seen), using=rows.db)
 
 
-def _groups(rows: QuerySet[Any], seen: GroupState) -> list[str]:
+def _groups(rows: QuerySet[Job], seen: GroupState) -> list[str]:
     """Return the next groups for which jobs wait; forget groups for which none does."""
     groups = _awaited(rows.db, seen.last)
     seen.has_followers = FOLLOWERS in groups
@@ -134,14 +139,14 @@ def _awaited(using: str, after: str) -> list[str]:
         return [found for (found,) in cursor.fetchall()]
 
 
-def _unfinished_among(rows: QuerySet[Any], known: dict[str, int]) -> set[int]:
+def _unfinished_among(rows: QuerySet[Job], known: dict[str, int]) -> set[int]:
     if not known:
         return set()
     asked = db.with_ids(rows, known.values(), status__in=UNFINISHED)
     return set(asked.order_by().values_list("pk", flat=True))
 
 
-def _start(rows: QuerySet[Any], group: str, seen: GroupState) -> int:
+def _start(rows: QuerySet[Job], group: str, seen: GroupState) -> int:
     """Start the jobs that wait for this group if it is done; else remember one of its jobs."""
     started = 0
     while True:
@@ -151,7 +156,7 @@ def _start(rows: QuerySet[Any], group: str, seen: GroupState) -> int:
             return started
 
 
-def _pass(rows: QuerySet[Any], group: str, seen: GroupState) -> tuple[int, bool]:
+def _pass(rows: QuerySet[Job], group: str, seen: GroupState) -> tuple[int, bool]:
     seen.unfinished.pop(group, None)
     mine = waits(rows).filter(group=group).order_by("job_id")
     # Read before the group is, so that jobs dispatched together with these are seen.
@@ -170,7 +175,7 @@ def _pass(rows: QuerySet[Any], group: str, seen: GroupState) -> tuple[int, bool]
     return sum(number for _, number in parts), len(ids) == ROWS and bool(locked)
 
 
-def _unblock(rows: QuerySet[Any], found: QuerySet[Any]) -> tuple[list[int], int]:
+def _unblock(rows: QuerySet[Job], found: QuerySet[Job]) -> tuple[list[int], int]:
     """Let these jobs start; return those that were not locked, and how many of them had waited.
 
     Locked rows are left for the next look.
@@ -184,7 +189,7 @@ def _unblock(rows: QuerySet[Any], found: QuerySet[Any]) -> tuple[list[int], int]
     )
 
 
-def start_left_behind(rows: QuerySet[Any]) -> None:
+def start_left_behind(rows: QuerySet[Job]) -> None:
     """Let limited jobs start whose group a process of release 0.1.0 has found done.
 
     Such a process removes the row of GroupWait, but leaves the job's `blocked` as it is.
@@ -201,7 +206,7 @@ def start_left_behind(rows: QuerySet[Any]) -> None:
             return
 
 
-def _gone(rows: QuerySet[Any], ids: set[int]) -> set[int]:
+def _gone(rows: QuerySet[Job], ids: set[int]) -> set[int]:
     """Return those of these jobs that have no row any more."""
     # By a read: a condition of the delete would, on InnoDB, wait for locked rows of jobs.
     if not ids:
@@ -210,7 +215,7 @@ def _gone(rows: QuerySet[Any], ids: set[int]) -> set[int]:
     return ids.difference(there)
 
 
-def _newest_unfinished(rows: QuerySet[Any], group: str) -> int | None:
+def _newest_unfinished(rows: QuerySet[Job], group: str) -> int | None:
     # From the newest on, since these mostly end last.
     found = rows.filter(group=group, status__in=UNFINISHED).order_by("-pk")
     return next(iter(found.values_list("pk", flat=True)[:1]), None)
@@ -227,7 +232,7 @@ class Summary(NamedTuple):
     followers: list[tuple[int, str, str]]
 
 
-def summary(rows: QuerySet[Any], label: str) -> Summary:
+def summary(rows: QuerySet[Job], label: str) -> Summary:
     """Count the jobs of a group, through its index. Raises ValueError for an impossible label."""
     check_text("group", label, LONGEST_GROUP)
     statuses = rows.filter(group=label).order_by().values_list("status")

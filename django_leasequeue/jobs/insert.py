@@ -3,12 +3,14 @@
 That is the groups that they wait for, and the checks of their expiry.
 """
 
+from __future__ import annotations
+
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import lru_cache, partial
 from operator import add
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
 from django.db import IntegrityError, transaction
@@ -19,6 +21,9 @@ from django_leasequeue.jobs import expiry
 from django_leasequeue.states import Blocked
 from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.job_spec import PreparedJob, Series
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 # Rows and bytes of arguments for one INSERT. 4 MiB is a quarter of the smallest default
 # max_allowed_packet in use (MariaDB's 16 MiB), and escaping at most doubles a text.
@@ -34,7 +39,7 @@ _now = lru_cache(db.DatabaseNow)
 
 
 def insert(
-    rows: QuerySet[Any], wanted: PreparedJob, seconds: float | None = None
+    rows: QuerySet[Job], wanted: PreparedJob, seconds: float | None = None
 ) -> Any:
     """Insert one job and return it.
 
@@ -48,7 +53,7 @@ def insert(
     return _job(rows, wanted, columns)
 
 
-def insert_many(rows: QuerySet[Any], wanted: list[PreparedJob]) -> list[Any]:
+def insert_many(rows: QuerySet[Job], wanted: list[PreparedJob]) -> list[Any]:
     """Insert jobs, in the transaction at hand, and return them with their ids.
 
     Ids ascend in the order of `wanted`. Dedup ids are taken in sorted order, so that two
@@ -79,7 +84,7 @@ def insert_many(rows: QuerySet[Any], wanted: list[PreparedJob]) -> list[Any]:
     return [_job(rows, *pair) for pair in zip(wanted, new, strict=True)]
 
 
-def insert_series(rows: QuerySet[Any], series: Series) -> list[Any]:
+def insert_series(rows: QuerySet[Job], series: Series) -> list[Any]:
     """Insert the jobs of a series, all or none, and return them with their ids."""
     shared = _columns(_new_nonce(), series.first)
     sizes = list(map(add, map(len, series.args), map(len, series.kwargs)))
@@ -92,7 +97,7 @@ def insert_series(rows: QuerySet[Any], series: Series) -> list[Any]:
 
 
 def _insert_alike(
-    rows: QuerySet[Any], columns: dict[str, Any], texts: dict[str, list[str]]
+    rows: QuerySet[Job], columns: dict[str, Any], texts: dict[str, list[str]]
 ) -> list[Any]:
     """Insert jobs that have the same `columns`, and each its own `texts`; return them."""
     count, mark = len(texts["args"]), _mark(rows)
@@ -103,7 +108,7 @@ def _insert_alike(
     return db.inserted_alike(rows, shared, own | {"id": ids})
 
 
-def _insert_in_chunks(rows: QuerySet[Any], wanted: list[PreparedJob]) -> list[Any]:
+def _insert_in_chunks(rows: QuerySet[Job], wanted: list[PreparedJob]) -> list[Any]:
     jobs = []
     for start, end in _chunks([one.size for one in wanted]):
         some = wanted[start:end]
@@ -114,14 +119,14 @@ def _insert_in_chunks(rows: QuerySet[Any], wanted: list[PreparedJob]) -> list[An
 
 
 def _insert_in_order(
-    rows: QuerySet[Any], wanted: list[PreparedJob], new: list[dict[str, Any]]
+    rows: QuerySet[Job], wanted: list[PreparedJob], new: list[dict[str, Any]]
 ) -> None:
     for start, end in _chunks([one.size for one in wanted]):
         _insert_chunk(rows, new[start:end])
 
 
 def _reserve_by_insert(
-    rows: QuerySet[Any], wanted: list[PreparedJob], new: list[dict[str, Any]]
+    rows: QuerySet[Job], wanted: list[PreparedJob], new: list[dict[str, Any]]
 ) -> list[int]:
     """Return unused ids for these jobs, by inserting them without dedup ids and rolling back.
 
@@ -135,7 +140,7 @@ def _reserve_by_insert(
 
 
 def _insert_then_give_ids(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     wanted: list[PreparedJob],
     new: list[dict[str, Any]],
     ordered: list[dict[str, Any]],
@@ -168,7 +173,7 @@ def _chunks(sizes: list[int]) -> Iterator[tuple[int, int]]:
     yield start, len(sizes)
 
 
-def _insert_chunk(rows: QuerySet[Any], new: list[dict[str, Any]]) -> None:
+def _insert_chunk(rows: QuerySet[Job], new: list[dict[str, Any]]) -> None:
     if mark := _mark(rows):
         for columns in new:
             columns |= mark
@@ -179,7 +184,7 @@ def _insert_chunk(rows: QuerySet[Any], new: list[dict[str, Any]]) -> None:
         columns["id"] = pk
 
 
-def _mark(rows: QuerySet[Any]) -> dict[str, Any]:
+def _mark(rows: QuerySet[Job]) -> dict[str, Any]:
     """Return a column by which new rows are found, where an INSERT does not return their ids.
 
     The ids can't be computed: they may be any distance apart (auto_increment_increment).
@@ -187,7 +192,7 @@ def _mark(rows: QuerySet[Any]) -> dict[str, Any]:
     return {} if db.bulk_insert_returns_ids(rows) else {"last_token": uuid4()}
 
 
-def _marked_ids(rows: QuerySet[Any], mark: dict[str, Any], count: int) -> list[int]:
+def _marked_ids(rows: QuerySet[Job], mark: dict[str, Any], count: int) -> list[int]:
     """Return the ids of the last INSERT. InnoDB numbers its rows in their order."""
     marked = rows.filter(pk__gte=db.first_inserted_id(rows), **mark)
     return list(marked.order_by("pk").values_list("pk", flat=True)[:count])
@@ -237,7 +242,7 @@ def _columns(nonce: int, wanted: PreparedJob) -> dict[str, Any]:
     return columns
 
 
-def _job(rows: QuerySet[Any], wanted: PreparedJob, columns: dict[str, Any]) -> Any:
+def _job(rows: QuerySet[Job], wanted: PreparedJob, columns: dict[str, Any]) -> Any:
     """Return the job of a row that was inserted.
 
     Columns that the database computed are deferred: they are read when they are first used,
@@ -247,7 +252,7 @@ def _job(rows: QuerySet[Any], wanted: PreparedJob, columns: dict[str, Any]) -> A
 
 
 @contextmanager
-def _explained(rows: QuerySet[Any]) -> Iterator[None]:
+def _explained(rows: QuerySet[Job]) -> Iterator[None]:
     """Add to the error of a clash of job ids how to repair their sequence."""
     try:
         yield
@@ -264,7 +269,7 @@ def _explained(rows: QuerySet[Any]) -> Iterator[None]:
 
 
 def store_group_waits(
-    rows: QuerySet[Any], wanted: list[PreparedJob], jobs: list[Any]
+    rows: QuerySet[Job], wanted: list[PreparedJob], jobs: list[Any]
 ) -> None:
     """Store which groups have to be done before these new jobs start, if any."""
     groups = [(job.pk, one.after_group) for one, job in zip(wanted, jobs, strict=True)]
@@ -277,7 +282,7 @@ def store_group_waits(
 
 
 def store_expiries(
-    rows: QuerySet[Any], wanted: list[PreparedJob], jobs: list[Any]
+    rows: QuerySet[Job], wanted: list[PreparedJob], jobs: list[Any]
 ) -> None:
     """Store when workers are to check whether these new jobs have expired, if any can."""
     pairs = zip(wanted, jobs, strict=True)

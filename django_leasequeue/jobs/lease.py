@@ -5,10 +5,12 @@ their lease ends: they are pending and due again. A forced release does so for a
 jobs whose worker hangs.
 """
 
+from __future__ import annotations
+
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
 from django.db.models import QuerySet
@@ -29,6 +31,9 @@ from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.states import Status
 
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
+
 # Seconds for which a renewal or a release is repeated through passing trouble. The keeper
 # renews again soon anyway, and jobs that are not given back run again when their lease ends.
 RERUN_FOR = 5.0
@@ -46,11 +51,15 @@ class Renewal(NamedTuple):
     busy: set[int]
 
 
+# A job's id and its processing_token.
+_Lease = tuple[int, UUID | None]
+
+
 class _LeaseEnded(Exception):
     """A lease ran out between the lock and the update: nothing of the group is written."""
 
 
-def renew(rows: QuerySet[Any], tokens: list[UUID]) -> dict[UUID, Renewal]:
+def renew(rows: QuerySet[Job], tokens: list[UUID]) -> dict[UUID, Renewal]:
     """Start the leases of all running jobs of these tokens anew, each as long as its queue says.
 
     Returns what became of them by token. The number of statements does not rise with the jobs.
@@ -63,7 +72,7 @@ def renew(rows: QuerySet[Any], tokens: list[UUID]) -> dict[UUID, Renewal]:
             continue
 
 
-def _renew(rows: QuerySet[Any], tokens: list[UUID]) -> dict[UUID, Renewal]:
+def _renew(rows: QuerySet[Job], tokens: list[UUID]) -> dict[UUID, Renewal]:
     # Found without a lock, then locked by primary key, as in a worker's other writes.
     mine = {"processing_token__in": tokens, "status": Status.RUNNING}
     by_terms = defaultdict(set)
@@ -78,19 +87,20 @@ def _renew(rows: QuerySet[Any], tokens: list[UUID]) -> dict[UUID, Renewal]:
         parts = db.apart_if_refused(
             db.with_ids(rows, ids, **lasts), partial(_extend, rows, lasts, lease)
         )
-        locked = set().union(*parts)
+        locked = set[_Lease]().union(*parts)
         missed = held - locked
         busy = missed & _pairs(rows, missed, lasts)
         lost = (missed - busy) & _pairs(rows, missed - busy, mine)
         for place, pairs in enumerate((locked, lost, busy)):  # as Renewal has them
             for pk, token in pairs:
-                results[token][place].add(pk)
+                if token is not None:
+                    results[token][place].add(pk)
     return results
 
 
 def _extend(
-    rows: QuerySet[Any], lasts: dict[str, Any], lease: float, found: QuerySet[Any]
-) -> set[tuple[int, UUID]]:
+    rows: QuerySet[Job], lasts: dict[str, Any], lease: float, found: QuerySet[Job]
+) -> set[_Lease]:
     """Renew those of these jobs that are not locked; return them with their tokens."""
     # A job may have gone from one of these tokens to another meanwhile.
     locked = set(
@@ -104,14 +114,16 @@ def _extend(
     return locked
 
 
-def _pairs(rows: QuerySet[Any], pairs: set[Any], condition: dict[str, Any]) -> set[Any]:
+def _pairs(
+    rows: QuerySet[Job], pairs: set[_Lease], condition: dict[str, Any]
+) -> set[_Lease]:
     """Return those of these (id, token) pairs whose jobs meet the condition now."""
     ids = sorted(pk for pk, _ in pairs)
     found = db.with_ids(rows, ids, **condition) if ids else rows.none()
     return set(found.values_list("pk", "processing_token"))
 
 
-def renew_own(rows: QuerySet[Any], job: ClaimedJob) -> bool:
+def renew_own(rows: QuerySet[Job], job: ClaimedJob) -> bool:
     """Renew a job's lease in a transaction of its own run; return whether it is still the run's.
 
     Even if the lease has ended, since the transaction may have kept the supervisor from renewing
@@ -134,7 +146,7 @@ def renew_own(rows: QuerySet[Any], job: ClaimedJob) -> bool:
     return is_own
 
 
-def _start_anew(lease: float, found: QuerySet[Any]) -> int:
+def _start_anew(lease: float, found: QuerySet[Job]) -> int:
     """Renew those of these jobs that are not locked; return how many."""
     ids = db.lock_available(found.order_by("pk").values_list("pk", flat=True))
     return db.with_ids(found, ids).update(processing_until=db.DatabaseNow(lease))
@@ -144,7 +156,7 @@ def _start_anew(lease: float, found: QuerySet[Any]) -> int:
 
 
 def release(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     token: UUID,
     ids: Any = None,
     death: str | None = None,
@@ -165,7 +177,7 @@ def release(
 
 
 def _release(
-    rows: QuerySet[Any], token: UUID, ids: Any, death: Any, solo: bool, why: str | None
+    rows: QuerySet[Job], token: UUID, ids: Any, death: Any, solo: bool, why: str | None
 ) -> set[int]:
     found = rows.filter(processing_token=token, status=Status.RUNNING).order_by()
     if ids is not None:
@@ -185,12 +197,12 @@ def _release(
 
 
 def _give_back(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     token: UUID,
     death: str | None,
     solo: bool,
     why: str | None,
-    found: QuerySet[Any],
+    found: QuerySet[Job],
 ) -> list[Any]:
     """Give back those of these jobs that are not locked; return their rows."""
     released: set[int] = set()
@@ -221,7 +233,7 @@ def _alike(found: Iterable[Any], death: str | None, why: str | None) -> Any:
 
 
 def _written(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     token: UUID,
     ids: set[int],
     buffer: float,
@@ -270,7 +282,7 @@ def force_release(
 
 
 def _force_some(
-    selection: Selection, claims: Mapping[int, int], rows: QuerySet[Any], ids: list[int]
+    selection: Selection, claims: Mapping[int, int], rows: QuerySet[Job], ids: list[int]
 ) -> ReleaseResult:
     released: set[int] = set()
     cancelled: set[int] = set()

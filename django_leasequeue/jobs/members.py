@@ -9,9 +9,11 @@ a job of the group is removed. A member that remove() deletes before it has succ
 of the count: it has no result to miss, and the caller wants the group to go on without it.
 """
 
+from __future__ import annotations
+
 from bisect import bisect_right
 from collections import defaultdict
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.db.models import Count, F, Max, Q, QuerySet
 
@@ -19,9 +21,12 @@ from django_leasequeue import db
 from django_leasequeue.jobs.actions import batches
 from django_leasequeue.states import Status
 
+if TYPE_CHECKING:
+    from django_leasequeue.models import Dependency, Job
+
 
 def count_removed(
-    rows: QuerySet[Any], group: str, member_count: int | None, last_id: int | None
+    rows: QuerySet[Job], group: str, member_count: int | None, last_id: int | None
 ) -> int:
     """Return how many of the members that a Dependency has recorded are gone."""
     if not member_count:
@@ -31,7 +36,7 @@ def count_removed(
     return max(0, member_count - left)
 
 
-def record(rows: QuerySet[Any], dependencies: QuerySet[Any]) -> None:
+def record(rows: QuerySet[Job], dependencies: QuerySet[Dependency]) -> None:
     """Add the present members of their groups to these dependencies, in the open transaction."""
     columns = ("pk", "group", "member_count", "last_member_id")
     alike: defaultdict[tuple[Any, ...], list[int]] = defaultdict(list)
@@ -59,7 +64,9 @@ def record(rows: QuerySet[Any], dependencies: QuerySet[Any]) -> None:
             )
 
 
-def withdraw(rows: QuerySet[Any], dependencies: QuerySet[Any], ids: set[int]) -> None:
+def withdraw(
+    rows: QuerySet[Job], dependencies: QuerySet[Dependency], ids: set[int]
+) -> None:
     """Take these locked jobs out of their groups' counts, unless they have succeeded."""
     going = db.with_ids(rows, ids, group__isnull=False).exclude(status=Status.SUCCEEDED)
     by_group = defaultdict(list)

@@ -1,6 +1,8 @@
 """Read the results of the jobs that a running job follows."""
 
-from typing import Any, NamedTuple
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db.models import Expression, ExpressionWrapper, F, QuerySet, TextField
 
@@ -11,6 +13,9 @@ from django_leasequeue.jobs.dependencies import REMOVED, UNFINISHED, table
 from django_leasequeue.jobs.members import count_removed
 from django_leasequeue.jobs.wait import result_of
 from django_leasequeue.states import Status
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 # Seconds for which a follower snoozes while a predecessor is run again.
 _SNOOZE = 5
@@ -28,7 +33,7 @@ class Predecessor(NamedTuple):
     result: Any
 
 
-def predecessors(rows: QuerySet[Any], pk: int) -> list[Predecessor]:
+def predecessors(rows: QuerySet[Job], pk: int) -> list[Predecessor]:
     """Return the predecessors of the job that has this id: see JobContext.predecessors()."""
     own = table(rows).filter(job_id=pk).order_by("pk")
     columns = ("predecessor_id", "predecessor__status", _text("predecessor__result"))
@@ -62,13 +67,15 @@ def _text(column: str) -> Expression:
     return ExpressionWrapper(F(column), TextField())
 
 
-def _members(rows: QuerySet[Any], group: str) -> QuerySet[Any]:
+def _members(
+    rows: QuerySet[Job], group: str
+) -> QuerySet[Job, tuple[int, str, str | None]]:
     # A job that has never ended was added to the group after the follower's wait was over.
     members = rows.filter(group=group).exclude(status__in=UNFINISHED, round=1)
     return members.order_by("pk").values_list("pk", "status", _text("result"))
 
 
-def _result(rows: QuerySet[Any], pk: int, text: str | None) -> Any:
+def _result(rows: QuerySet[Job], pk: int, text: str | None) -> Any:
     """Return the result of a job that has succeeded, or raise ResultNotStored."""
     if text is None:
         row = rows.filter(pk=pk).values_list("events", "round").first()
@@ -83,7 +90,7 @@ def _result(rows: QuerySet[Any], pk: int, text: str | None) -> Any:
     return result
 
 
-def _raise_for(rows: QuerySet[Any], pk: int) -> None:
+def _raise_for(rows: QuerySet[Job], pk: int) -> None:
     """Raise what a wait raises for a job without a result."""
     job = rows.filter(pk=pk).first()
     if job is None:

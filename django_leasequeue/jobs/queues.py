@@ -1,17 +1,22 @@
 """Queues: which a worker takes jobs from, in what order; pause and resume; which are known."""
 
+from __future__ import annotations
+
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from django.db.models import QuerySet
+from django.db.models import Model, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.conf import conf, raw_queues
 from django_leasequeue.dedup import check_queue
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.errors import clean_text
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job, Queue
 
 ALL = "*"
 # Seconds for which a pause or a resume is repeated through passing trouble.
@@ -40,7 +45,7 @@ class QueueSelection:
             raise ValueError(f"Both taken and excluded: {', '.join(sorted(both))}.")
 
     @classmethod
-    def parse(cls, queues: str = ALL, exclude: str = "") -> "QueueSelection":
+    def parse(cls, queues: str = ALL, exclude: str = "") -> QueueSelection:
         """Return the selection for comma-separated names, as the command line gives them."""
         return cls(_names(queues), frozenset(_names(exclude)))
 
@@ -84,7 +89,7 @@ def _names(text: str) -> tuple[str, ...]:
     return tuple(name for name in (part.strip() for part in text.split(",")) if name)
 
 
-def pause(rows: QuerySet[Any], name: str, by: str, reason: str) -> bool:
+def pause(rows: QuerySet[Queue], name: str, by: str, reason: str) -> bool:
     """Pause the queue, so that claims take no job of it; return False if it was paused before.
 
     Of two calls at the same time, one returns True. Raises ValueError for a wrong name.
@@ -105,7 +110,7 @@ def pause(rows: QuerySet[Any], name: str, by: str, reason: str) -> bool:
     return _written(running, paused)
 
 
-def resume(rows: QuerySet[Any], name: str, by: str, jobs: str) -> bool:
+def resume(rows: QuerySet[Queue], name: str, by: str, jobs: str) -> bool:
     """End the pause and wake workers; return False if there was none. `jobs`: the jobs' table."""
     name = check_queue(name)
     resumed = {
@@ -119,7 +124,7 @@ def resume(rows: QuerySet[Any], name: str, by: str, jobs: str) -> bool:
     return changed
 
 
-def _written(rows: QuerySet[Any], values: dict[str, Any]) -> bool:
+def _written(rows: QuerySet[Queue], values: dict[str, Any]) -> bool:
     return db.retry_transient(rows.db, RERUN_FOR, rows.update, **values) == 1
 
 
@@ -130,9 +135,10 @@ def _checked_text(argument: str, text: Any) -> str:
     raise TypeError(f"{argument} must be a str{such}, not {type(text).__name__}.")
 
 
-def fitting(rows: QuerySet[Any], column: str, text: str) -> str:
+def fitting(rows: QuerySet[Model], column: str, text: str) -> str:
     """Return a text as this column of the rows can hold it."""
-    return clean_text(text, rows.model._meta.get_field(column).max_length)
+    max_length = db.get_field(rows.model, column).max_length
+    return clean_text(text, max_length or len(text))
 
 
 def declared_queues() -> set[str]:
@@ -140,7 +146,7 @@ def declared_queues() -> set[str]:
     return set(_queues_of_tasks()) | raw_queues().keys()
 
 
-def unknown_queues(names: Iterable[str], jobs: QuerySet[Any]) -> list[str]:
+def unknown_queues(names: Iterable[str], jobs: QuerySet[Job]) -> list[str]:
     """Return the names that no task, no setting and no job has: likely misspelt.
 
     The tasks have to be imported. Raises the database's errors.

@@ -7,11 +7,13 @@ by primary key in a short transaction, without those that are locked, that were 
 dedup window lasts or that a follower needs. Several processes may prune at once.
 """
 
+from __future__ import annotations
+
 from collections import Counter
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db.models import Q, QuerySet
 
@@ -24,6 +26,9 @@ from django_leasequeue.jobs.actions import RERUN_FOR, add, batches
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 # Rows in one transaction of a prune, which is to be short.
 PRUNE_ROWS = 500
@@ -45,7 +50,7 @@ class _Stretch(NamedTuple):
 
 
 def prune(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     queue: str | None = None,
     dry_run: bool = False,
     after_step: Callable[[], bool] | None = None,
@@ -67,7 +72,7 @@ def prune(
     return +removed
 
 
-def _stretches(rows: QuerySet[Any], queue: str | None) -> Iterator[_Stretch]:
+def _stretches(rows: QuerySet[Job], queue: str | None) -> Iterator[_Stretch]:
     """Yield all stretches, at the cost of two reads for each, however long it is."""
     for status in sorted(FINAL):
         finished = rows.filter(status=status, finished_at__isnull=False)
@@ -87,7 +92,7 @@ def _stretches(rows: QuerySet[Any], queue: str | None) -> Iterator[_Stretch]:
 
 
 def _first_stretch(
-    finished: QuerySet[Any], status: Status, *order: str
+    finished: QuerySet[Job], status: Status, *order: str
 ) -> _Stretch | None:
     # With the index's full order, no other plan is cheaper.
     heads = finished.order_by(*order, "finished_at", "id").annotate(now=NOW)
@@ -96,11 +101,11 @@ def _first_stretch(
     return _Stretch(status, *found[0]) if found else None
 
 
-def _in(rows: QuerySet[Any], stretch: _Stretch) -> QuerySet[Any]:
+def _in(rows: QuerySet[Job], stretch: _Stretch) -> QuerySet[Job]:
     return rows.filter(status=stretch.status, queue=stretch.queue, task=stretch.task)
 
 
-def _bound(rows: QuerySet[Any], stretch: _Stretch, rule: Rule) -> _Place | None:
+def _bound(rows: QuerySet[Job], stretch: _Stretch, rule: Rule) -> _Place | None:
     """Return the place of the last job that is to go; None if the rule keeps all."""
     bounds = []
     if rule.age is not None:
@@ -109,11 +114,12 @@ def _bound(rows: QuerySet[Any], stretch: _Stretch, rule: Rule) -> _Place | None:
         newest = _in(rows, stretch).filter(finished_at__isnull=False)
         newest = newest.order_by("-finished_at", "-id")
         with db.force_index(rows, _INDEX):
-            bounds += newest.values_list("finished_at", "id")[rule.count :][:1]
+            places = newest.values_list("finished_at", "id")[rule.count :][:1]
+            bounds += [(at, pk) for at, pk in places if at is not None]
     return max(bounds, default=None)
 
 
-def _count(rows: QuerySet[Any], stretch: _Stretch, bound: _Place) -> Iterator[int]:
+def _count(rows: QuerySet[Job], stretch: _Stretch, bound: _Place) -> Iterator[int]:
     """Yield how many rows _walk() would remove."""
     finished_at, pk = bound
     upto = Q(finished_at__lt=finished_at) | Q(finished_at=finished_at, pk__lte=pk)
@@ -123,7 +129,7 @@ def _count(rows: QuerySet[Any], stretch: _Stretch, bound: _Place) -> Iterator[in
         yield found.filter(finished_at__lte=finished_at).count()
 
 
-def _walk(rows: QuerySet[Any], stretch: _Stretch, bound: _Place) -> Iterator[int]:
+def _walk(rows: QuerySet[Job], stretch: _Stretch, bound: _Place) -> Iterator[int]:
     """Remove, step by step, the removable rows up to the bound; yield how many in each step."""
     # A job that was retried has another status, or has finished again since.
     condition = Q(status=stretch.status, finished_at__lte=bound[0], rerun=False)
@@ -142,7 +148,7 @@ def _walk(rows: QuerySet[Any], stretch: _Stretch, bound: _Place) -> Iterator[int
 
 
 def _after(
-    rows: QuerySet[Any], last: _Place | None, until: datetime
+    rows: QuerySet[Job], last: _Place | None, until: datetime
 ) -> list[tuple[datetime, int, bool]]:
     """Return the next rows after a place, and whether each is free of its dedup window.
 
@@ -150,14 +156,14 @@ def _after(
     deleted ones, which stay for a while.
     """
     rows = rows.annotate(is_free=no_window_lasts()).order_by("finished_at", "id")
-    rows = rows.values_list("finished_at", "pk", "is_free")
+    found: QuerySet[Job, Any] = rows.values_list("finished_at", "pk", "is_free")
     if last is None:
-        return list(rows.filter(finished_at__lte=until)[:PRUNE_ROWS])
+        return list(found.filter(finished_at__lte=until)[:PRUNE_ROWS])
     # In two reads, since not every database can use an index for a comparison of pairs.
     finished_at, pk = last
-    step = list(rows.filter(finished_at=finished_at, pk__gt=pk)[:PRUNE_ROWS])
+    step = list(found.filter(finished_at=finished_at, pk__gt=pk)[:PRUNE_ROWS])
     if len(step) < PRUNE_ROWS:
-        later = rows.filter(finished_at__gt=finished_at, finished_at__lte=until)
+        later = found.filter(finished_at__gt=finished_at, finished_at__lte=until)
         step += later[: PRUNE_ROWS - len(step)]
     return step
 
@@ -200,7 +206,11 @@ def _remove(selection: Selection, ids: list[int]) -> RemoveResult:
     rows = selection.rows
     waiting = rows.filter(pk__in=ids, status=Status.PENDING)
     keyed = waiting.filter(concurrency_key__isnull=False).order_by()
-    keys = dict(keyed.values_list("pk", "concurrency_key"))
+    keys = {
+        pk: key
+        for pk, key in keyed.values_list("pk", "concurrency_key")
+        if key is not None
+    }
     free = Q(status__in=_REMOVABLE) & no_window_lasts()
 
     def keep(locked: list[int]) -> set[int]:

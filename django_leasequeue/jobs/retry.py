@@ -9,12 +9,14 @@ Both pass over locked rows, so that they never wait for a claim, a dispatch, a p
 other, nor these for them.
 """
 
+from __future__ import annotations
+
 from collections import ChainMap
 from collections.abc import Iterable, MutableMapping
 from datetime import datetime
 from functools import partial
 from itertools import groupby
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db.models import QuerySet
 
@@ -34,6 +36,9 @@ from django_leasequeue.jobs.retry_order import Node, RetryPlan
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.jobs.take_over import Answer, Fate
 from django_leasequeue.states import FINAL, Status
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 _FINISHED = {"status__in": sorted(FINAL)}
 # Why finished jobs were not retried: by id, and by the label of a group that has such a job.
@@ -190,7 +195,7 @@ def _again(now: datetime) -> dict[str, Any]:
     }
 
 
-def parts_of(rows: QuerySet[Any], ids: Iterable[int]) -> list[list[int]]:
+def parts_of(rows: QuerySet[Job], ids: Iterable[int]) -> list[list[int]]:
     """Divide the ids for a caller that retries them in several calls of retry()."""
     return RetryPlan.read(rows, ids).independent_parts()
 
@@ -223,7 +228,7 @@ def _retry_alone(
 
 
 def _retry_with_id(
-    rows: QuerySet[Any], pk: int, selection: Selection, followers: set[int]
+    rows: QuerySet[Job], pk: int, selection: Selection, followers: set[int]
 ) -> Answer:
     """Retry a job that has lost its dedup id if it can have it back; else return who has it."""
     mine = db.with_ids(rows, [pk], **_FINISHED)
@@ -276,7 +281,7 @@ def run_now(selection: Selection) -> RunNowResult:
     return in_batches(done, partial(_run_now, selection), selection.rows, selection.ids)
 
 
-def _run_now(selection: Selection, rows: QuerySet[Any], ids: list[int]) -> RunNowResult:
+def _run_now(selection: Selection, rows: QuerySet[Job], ids: list[int]) -> RunNowResult:
     with db.write_transaction(rows):
         delayed = _delayed(rows, ids).order_by("pk")
         found = selection.lock(delayed.values_list("pk", NOW))
@@ -297,5 +302,5 @@ def _run_now(selection: Selection, rows: QuerySet[Any], ids: list[int]) -> RunNo
     )
 
 
-def _delayed(rows: QuerySet[Any], ids: Any) -> QuerySet[Any]:
+def _delayed(rows: QuerySet[Job], ids: Any) -> QuerySet[Job]:
     return db.with_ids(rows, ids, status=Status.PENDING, run_at__gt=db.DatabaseNow())

@@ -4,11 +4,13 @@ A retry commits in several transactions, and workers check followers in between.
 became pending before its predecessor would be cancelled again, or start on the old result.
 """
 
+from __future__ import annotations
+
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
-from typing import Any
+from typing import TYPE_CHECKING
 
 from django.db.models import QuerySet
 
@@ -16,6 +18,9 @@ from django_leasequeue import db
 from django_leasequeue.jobs import dependencies
 from django_leasequeue.jobs.actions import batches
 from django_leasequeue.states import FINAL
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 # The id of a job, or the label of a group.
 Node = int | str
@@ -33,7 +38,7 @@ class RetryPlan:
     predecessors: dict[int, list[Node]] = field(default_factory=dict)
 
     @classmethod
-    def read(cls, rows: QuerySet[Any], ids: Iterable[int]) -> "RetryPlan":
+    def read(cls, rows: QuerySet[Job], ids: Iterable[int]) -> RetryPlan:
         """Read the groups, dependencies and dedup ids of these jobs."""
         plan = cls(set(ids))
         is_follower = dependencies.is_follower(rows)
@@ -52,7 +57,7 @@ class RetryPlan:
                 if follows:
                     followers.append(pk)
             for pk, job, group in named.filter(job_id__in=followers):
-                plan.predecessors.setdefault(pk, []).append(job or group)
+                plan.predecessors.setdefault(pk, []).append(job or group or "")
         return plan
 
     def in_order(self) -> list[int]:

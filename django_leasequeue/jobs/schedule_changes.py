@@ -4,20 +4,25 @@ Each change locks the schedule's row, as a tick does, and stores the real next t
 don't read a changed schedule before it is due, however many were changed at once.
 """
 
+from __future__ import annotations
+
 import json
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from datetime import UTC, datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from django.db import connections
+from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.models import QuerySet
 
 from django_leasequeue import clock, db
 from django_leasequeue.jobs import scheduled
 from django_leasequeue.jobs.actions import RERUN_FOR, batches
 from django_leasequeue.jobs.queues import fitting
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Schedule
 
 # What defines a schedule, its `origin`: a task's declaration, the admin's form, or put().
 CODE, ADMIN, RUNTIME = "code", "admin", "runtime"
@@ -27,20 +32,22 @@ _TIMING = {"kind", "expression", "tz", "starts_at", "ends_at", "enabled", "pause
 Guard = Callable[[list[Any]], None]
 
 
-def write_transaction(rows: QuerySet[Any]) -> AbstractContextManager[None]:
+def write_transaction(rows: QuerySet[Schedule]) -> AbstractContextManager[None]:
     """Return db.write_transaction() for schedules; it locks SQLite through the job table."""
     job_model = rows.model._meta.apps.get_model("leasequeue", "Job")
     return db.write_transaction(QuerySet(job_model, using=rows.db))
 
 
-def new_schedule(rows: QuerySet[Any], columns: dict[str, Any], now: datetime) -> Any:
+def new_schedule(
+    rows: QuerySet[Schedule], columns: dict[str, Any], now: datetime
+) -> Any:
     """Return an unsaved schedule whose ticks count from `now`."""
     schedule = rows.model(created_at=now, since=now, **columns)
     schedule.next_tick = scheduled.next_tick(schedule, now)
     return schedule
 
 
-def apply(schedule: Any, columns: dict[str, Any], now: datetime) -> dict[str, Any]:
+def apply(schedule: Schedule, columns: dict[str, Any], now: datetime) -> dict[str, Any]:
     """Set columns on a locked schedule; return what has to be written, {} if nothing differs.
 
     `now`: the database's time, read after the lock. A time from before the wait for the lock could
@@ -65,24 +72,28 @@ def apply(schedule: Any, columns: dict[str, Any], now: datetime) -> dict[str, An
     return changes
 
 
-def _differs(schedule: Any, name: str, value: Any) -> bool:
+def _differs(schedule: Schedule, name: str, value: Any) -> bool:
     stored = getattr(schedule, name)
     if isinstance(value, list | dict):
         # As JSON, where 1 and true differ.
         return json.dumps(value) != json.dumps(stored)
     if isinstance(value, datetime):
         # A time at either end of the calendar is read back as another one.
-        value = db.loaded_time(value, connections[schedule._state.db], UTC)
+        value = db.loaded_time(
+            value, connections[schedule._state.db or DEFAULT_DB_ALIAS], UTC
+        )
     return bool(value != stored)
 
 
-def put(rows: QuerySet[Any], name: str, columns: dict[str, Any], guard: Guard) -> Any:
+def put(
+    rows: QuerySet[Schedule], name: str, columns: dict[str, Any], guard: Guard
+) -> Any:
     """Create or change the schedule of this name, and return it. `columns`: checked already."""
     columns = {**columns, "name": name, "origin": RUNTIME}
     return db.retry_transient(rows.db, RERUN_FOR, _put, rows, columns, guard)
 
 
-def _put(rows: QuerySet[Any], columns: dict[str, Any], guard: Guard) -> Any:
+def _put(rows: QuerySet[Schedule], columns: dict[str, Any], guard: Guard) -> Any:
     name = columns["name"]
     named = rows.filter(name=name)
     with write_transaction(rows):
@@ -103,7 +114,7 @@ def _put(rows: QuerySet[Any], columns: dict[str, Any], guard: Guard) -> Any:
         return schedule
 
 
-def _lock_by_key(rows: QuerySet[Any], name: str) -> list[Any]:
+def _lock_by_key(rows: QuerySet[Schedule], name: str) -> list[Any]:
     # Not through the index of names: on InnoDB, callers that lost the insert share a lock on its
     # entry, and would deadlock.
     ids = rows.filter(name=name).values_list("pk", flat=True)
@@ -111,7 +122,7 @@ def _lock_by_key(rows: QuerySet[Any], name: str) -> list[Any]:
     return [row for row in db.lock_rows(db.with_ids(rows, ids)) if row.name == name]
 
 
-def change(rows: QuerySet[Any], ids: list[int], columns: dict[str, Any]) -> int:
+def change(rows: QuerySet[Schedule], ids: list[int], columns: dict[str, Any]) -> int:
     """Set columns of these schedules in one transaction; return how many have changed."""
     with write_transaction(rows):
         locked = db.lock_rows(db.with_ids(rows, ids))
@@ -121,7 +132,7 @@ def change(rows: QuerySet[Any], ids: list[int], columns: dict[str, Any]) -> int:
         )
 
 
-def pause(rows: QuerySet[Any], ids: list[int], by: str) -> int:
+def pause(rows: QuerySet[Schedule], ids: list[int], by: str) -> int:
     """Pause these schedules, so that they make no jobs; return how many were not paused before."""
     running = db.with_ids(rows, ids, paused_at__isnull=True)
     return db.retry_transient(
@@ -134,7 +145,7 @@ def pause(rows: QuerySet[Any], ids: list[int], by: str) -> int:
     )
 
 
-def resume(rows: QuerySet[Any], ids: list[int]) -> int:
+def resume(rows: QuerySet[Schedule], ids: list[int]) -> int:
     """Resume these schedules from now on, a batch at a time; return how many were paused."""
     resumed, took = 0, 0.0
     for batch in batches(ids):
@@ -148,12 +159,12 @@ def resume(rows: QuerySet[Any], ids: list[int]) -> int:
     return resumed
 
 
-def remove(rows: QuerySet[Any], ids: list[int], guard: Guard) -> int:
+def remove(rows: QuerySet[Schedule], ids: list[int], guard: Guard) -> int:
     """Delete these schedules, all or none; return how many there were."""
     return db.retry_transient(rows.db, RERUN_FOR, _remove, rows, ids, guard)
 
 
-def _remove(rows: QuerySet[Any], ids: list[int], guard: Guard) -> int:
+def _remove(rows: QuerySet[Schedule], ids: list[int], guard: Guard) -> int:
     removed = 0
     with write_transaction(rows):
         for batch in batches(ids):

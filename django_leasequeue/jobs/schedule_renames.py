@@ -4,9 +4,11 @@ Old and new code share that one row, so each tick has one job. New code finds th
 aliases. Old code doesn't know the new name, so the row records its former task names.
 """
 
+from __future__ import annotations
+
 from collections.abc import Collection
 from operator import attrgetter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.db.models import QuerySet
 
@@ -15,6 +17,9 @@ from django_leasequeue.jobs import schedule_changes, scheduled
 from django_leasequeue.jobs.scheduled import FORMER_TASK, former_tasks
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Schedule
 
 # The columns by which a worker decides what to do with a row.
 COMPARED = ("name", "task", "origin", "enabled", "digest", "seen_at")
@@ -31,14 +36,14 @@ def shared_name(
     return task.name
 
 
-def is_for_task(schedule: Any, task: TaskOptions) -> bool:
+def is_for_task(schedule: Schedule, task: TaskOptions) -> bool:
     """Whether a schedule runs this task, under its current, a former or a later name."""
     if schedule.task in (task.name, *task.aliases):
         return True
     return task.name in former_tasks(schedule) and not registry.find(schedule.task)
 
 
-def rename(rows: QuerySet[Any], found: list[Any], name: str, task: str) -> bool:
+def rename(rows: QuerySet[Schedule], found: list[Any], name: str, task: str) -> bool:
     """Merge these rows into one schedule with this name and task, keeping its state.
 
     `found` has several rows if an earlier release has stored the schedule under both names.

@@ -5,9 +5,11 @@ locks the row does it, and others pass it over. If that worker dies in between, 
 happened, and another worker makes the job. Schedules that are due together share a transaction.
 """
 
+from __future__ import annotations
+
 from copy import deepcopy
 from datetime import datetime, timedelta
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import Error, IntegrityError, router, transaction
 from django.db.models import Q, QuerySet
@@ -28,6 +30,9 @@ from django_leasequeue.tasks.job_spec import (
     prepare_job,
 )
 from django_leasequeue.tasks.recurrence import SKIP, Due, due
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job, Schedule
 
 # Seconds for which the dispatch of a schedule's jobs is repeated through passing trouble.
 RERUN_FOR = 5.0
@@ -86,7 +91,7 @@ class _Overtaken(Exception):
 
 
 def make_due_jobs(
-    rows: QuerySet[Any], jobs: QuerySet[Any], pk: int
+    rows: QuerySet[Schedule], jobs: QuerySet[Job], pk: int
 ) -> TickResult | None:
     """Make the jobs of a schedule's ticks that have passed; None if there is nothing to do.
 
@@ -100,7 +105,9 @@ def make_due_jobs(
         return None
 
 
-def _make_due(rows: QuerySet[Any], jobs: QuerySet[Any], pk: int) -> TickResult | None:
+def _make_due(
+    rows: QuerySet[Schedule], jobs: QuerySet[Job], pk: int
+) -> TickResult | None:
     with db.write_transaction(jobs):
         found = db.lock_available(read(rows.filter(pk=pk)))
         if not found:
@@ -138,7 +145,7 @@ def _passed_ticks(schedule: Any) -> Due:
 
 
 def _make_jobs(
-    schedule: Any, jobs: QuerySet[Any], ticks: list[datetime]
+    schedule: Any, jobs: QuerySet[Job], ticks: list[datetime]
 ) -> tuple[TickResult, int]:
     """Make the jobs of these ticks, at least of the first; return also how many ticks are left."""
     made: list[Any] = []
@@ -155,7 +162,7 @@ def _make_jobs(
     return TickResult(schedule, made, skipped), 0
 
 
-def _count(schedule: Any, tick: datetime, job: Any, why: str) -> TickResult:
+def _count(schedule: Any, tick: datetime, job: Job | None, why: str) -> TickResult:
     """Note in the instance what one tick came to: a job, a reason against a new one, or both."""
     if job is not None:
         schedule.fired += 1
@@ -165,7 +172,7 @@ def _count(schedule: Any, tick: datetime, job: Any, why: str) -> TickResult:
     return TickResult(schedule, [] if job is None else [job], why)
 
 
-def _make_job(schedule: Any, jobs: QuerySet[Any], tick: datetime) -> tuple[Any, str]:
+def _make_job(schedule: Any, jobs: QuerySet[Job], tick: datetime) -> tuple[Any, str]:
     coming = ScheduledTick(schedule, tick)
     signals.before_schedule.send(type(schedule), schedule=schedule, tick=coming)
     if coming.declined is not None:
@@ -174,7 +181,7 @@ def _make_job(schedule: Any, jobs: QuerySet[Any], tick: datetime) -> tuple[Any, 
 
 
 def _write(
-    rows: QuerySet[Any], schedule: Any, fired: TickResult, passed: datetime
+    rows: QuerySet[Schedule], schedule: Any, fired: TickResult, passed: datetime
 ) -> None:
     """Record that all ticks up to `passed` are dealt with, unless another process has done so."""
     columns = _after_ticks(rows, fired, passed)
@@ -184,7 +191,7 @@ def _write(
 
 
 def _after_ticks(
-    rows: QuerySet[Any], fired: TickResult, passed: datetime
+    rows: QuerySet[Schedule], fired: TickResult, passed: datetime
 ) -> dict[str, Any]:
     """Return the columns of a schedule whose ticks up to `passed` are dealt with."""
     schedule = fired.schedule
@@ -217,7 +224,9 @@ class BatchResult(NamedTuple):
     left: list[int]
 
 
-def make_batch(rows: QuerySet[Any], jobs: QuerySet[Any], ids: list[int]) -> BatchResult:
+def make_batch(
+    rows: QuerySet[Schedule], jobs: QuerySet[Job], ids: list[int]
+) -> BatchResult:
     """Make the due jobs of these schedules in one transaction, by a fixed number of statements.
 
     It does not send `before_schedule`. Raises what dispatch_many() raises; then nothing has
@@ -227,14 +236,14 @@ def make_batch(rows: QuerySet[Any], jobs: QuerySet[Any], ids: list[int]) -> Batc
 
 
 def _make_batch(
-    rows: QuerySet[Any], jobs: QuerySet[Any], ids: list[int]
+    rows: QuerySet[Schedule], jobs: QuerySet[Job], ids: list[int]
 ) -> BatchResult:
     result = BatchResult({}, {}, [])
     changes: dict[int, dict[str, Any]] = {}
     # By dedup id, or by the schedule's id for a job without one.
     planned: dict[Any, tuple[Any, datetime, PreparedJob]] = {}
 
-    def record(schedule: Any, tick: datetime, job: Any, why: str) -> None:
+    def record(schedule: Any, tick: datetime, job: Job | None, why: str) -> None:
         fired = result.done[schedule.pk] = _count(schedule, tick, job, why)
         changes[schedule.pk] = _after_ticks(rows, fired, tick)
 
@@ -269,7 +278,7 @@ def _make_batch(
     return result
 
 
-def _lock_holders(jobs: QuerySet[Any], wanted: list[PreparedJob]) -> list[dispatch.Key]:
+def _lock_holders(jobs: QuerySet[Job], wanted: list[PreparedJob]) -> list[dispatch.Key]:
     """Lock the holders that these dispatches need; return the dedup ids of those that are busy.
 
     A batch must not wait for one job, since no other worker can take its schedules meanwhile.
@@ -291,9 +300,9 @@ def _lock_holders(jobs: QuerySet[Any], wanted: list[PreparedJob]) -> list[dispat
 
 
 def run_now(
-    rows: QuerySet[Any],
+    rows: QuerySet[Schedule],
     ids: list[int],
-    jobs: QuerySet[Any],
+    jobs: QuerySet[Job],
     by: str,
     args: Any,
     kwargs: Any,
@@ -310,9 +319,9 @@ def run_now(
 
 
 def _run_now(
-    rows: QuerySet[Any],
+    rows: QuerySet[Schedule],
     ids: list[int],
-    jobs: QuerySet[Any],
+    jobs: QuerySet[Job],
     by: str,
     args: Any,
     kwargs: Any,
@@ -358,7 +367,11 @@ def check(schedule: Any, using: str | None = None) -> None:
 
 
 def prepared_job(
-    schedule: Any, args: Any, kwargs: Any, tick: datetime | None, meta: dict[str, Any]
+    schedule: Any,
+    args: Any,
+    kwargs: Any,
+    tick: datetime | None,
+    meta: dict[str, Any],
 ) -> PreparedJob:
     """Return the checked job of a schedule, or raise what a dispatch raises before it writes."""
     options = _options(schedule.options)
@@ -429,7 +442,7 @@ def _options(options: Any) -> dict[str, Any]:
     return dict(options)
 
 
-def store(jobs: QuerySet[Any], wanted: PreparedJob) -> tuple[Any, str]:
+def store(jobs: QuerySet[Job], wanted: PreparedJob) -> tuple[Any, str]:
     """Store the job in the transaction at hand; return it, and "" or why it is not a new one.
 
     Instead of a job it returns None if the tick made none.
@@ -447,7 +460,7 @@ def store(jobs: QuerySet[Any], wanted: PreparedJob) -> tuple[Any, str]:
 
 
 def _job_and_reason(
-    wanted: PreparedJob, job: Any, outcome: DispatchOutcome
+    wanted: PreparedJob, job: Job, outcome: DispatchOutcome
 ) -> tuple[Any, str]:
     if outcome is DispatchOutcome.ADDED:
         return job, ""
@@ -461,7 +474,7 @@ def _job_and_reason(
 # A schedule's row: its next tick, and its problem
 
 
-def read(rows: QuerySet[Any]) -> QuerySet[Any]:
+def read(rows: QuerySet[Schedule]) -> QuerySet[Any]:
     """Return the rows, each with the database's time at which it was read, `read_at`."""
     return rows.annotate(read_at=NOW)
 
@@ -485,7 +498,7 @@ def counted_from(schedule: Any) -> datetime:
     return max(schedule.since, schedule.last_tick or schedule.since)
 
 
-def note_problem(rows: QuerySet[Any], pk: int, problem: str) -> bool:
+def note_problem(rows: QuerySet[Schedule], pk: int, problem: str) -> bool:
     """Store what keeps a schedule from making jobs; return False if the row says so already.
 
     Also returns False if the schedule is no longer due. The failed tick's lock is released by now,

@@ -1,11 +1,13 @@
 """Find jobs by their state or by a text. The admin and `manage.py jobs` share these rules."""
 
+from __future__ import annotations
+
 import contextlib
 import json
 import re
 from collections.abc import Iterable
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.db.models import Q, QuerySet, TextChoices
 from django.utils.translation import gettext_lazy as _
@@ -14,6 +16,9 @@ from django_leasequeue import db
 from django_leasequeue.states import NOT_BLOCKED, Blocked, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.redaction import arguments
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 # Columns in which a part of a name is searched for.
 NAMES = ("task", "group", "dedup_id", "released_dedup_id")
@@ -86,7 +91,7 @@ class Search:
         if "\0" in text:  # No column holds it, and PostgreSQL refuses it.
             self.condition = Q(pk__in=[])
 
-    def confirm(self, rows: QuerySet[Any], ids: list[int]) -> list[int]:
+    def confirm(self, rows: QuerySet[Job], ids: list[int]) -> list[int]:
         """Return those of the candidates that match, in the same order.
 
         Only Python knows which parameter an argument given by position belongs to.
@@ -101,7 +106,7 @@ class Search:
                 found.add(pk)
         return [pk for pk in ids if pk in found]
 
-    def newest(self, rows: QuerySet[Any], count: int) -> list[int]:
+    def newest(self, rows: QuerySet[Job], count: int) -> list[int]:
         """Return the ids of the newest `count` rows that match, however long that takes."""
         candidates = (
             rows.filter(self.condition).order_by("-pk").values_list("pk", flat=True)

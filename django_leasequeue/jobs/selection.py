@@ -5,17 +5,25 @@ meanwhile: `filter(status="failed").remove()` must not remove a job that has jus
 an action locks its jobs by primary key, and then checks the filter again for those that changed.
 """
 
+from __future__ import annotations
+
 from collections.abc import Collection
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.db import transaction
-from django.db.models import QuerySet
+from django.db.models import Model, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.jobs import deferred
 
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
+
 # Every claim, outcome, duplicate dispatch and action changes at least one of these columns.
 _VERSION = ("nonce", "status", "round", "claims", "suppressed", "events")
+
+M = TypeVar("M", bound=Model)
+Row = TypeVar("Row", bound=tuple[Any, ...])
 
 
 class Selection:
@@ -24,7 +32,7 @@ class Selection:
     `rows`: the whole table. `ids`: ascending. `expiring`: the ids of those with an expiry.
     """
 
-    def __init__(self, rows: QuerySet[Any], queryset: QuerySet[Any]) -> None:
+    def __init__(self, rows: QuerySet[Job], queryset: QuerySet[Job]) -> None:
         self.rows = rows
         self._queryset = unordered(queryset).using(rows.db)
         # False if the caller's transaction reads from a snapshot, unlike its locking reads.
@@ -38,7 +46,7 @@ class Selection:
                 self.expiring.append(pk)
         self.ids = sorted(self._versions)
 
-    def lock(self, found: QuerySet[Any]) -> list[Any]:
+    def lock(self, found: QuerySet[Job, Row]) -> list[Row]:
         """Lock and return the rows of `found` that are not locked, and are still selected.
 
         `found`: a values_list() of some of the selected jobs that begins with the primary key.
@@ -75,13 +83,13 @@ class Selection:
             read(unsliced.filter(pk__in=changed).values_list("pk", flat=True))
         )
 
-    def accept_changes(self, jobs: QuerySet[Any]) -> None:
+    def accept_changes(self, jobs: QuerySet[Job]) -> None:
         """Keep these jobs selected, which the action itself has changed."""
         for pk, *version in jobs.order_by().values_list("pk", *_VERSION):
             self._versions[pk] = hash(tuple(version))
 
 
-def unordered(queryset: QuerySet[Any]) -> QuerySet[Any]:
+def unordered(queryset: QuerySet[M]) -> QuerySet[M]:
     """Return the queryset without its ordering, unless that decides which rows it has."""
     query = queryset.query
     return queryset if query.is_sliced or query.distinct_fields else queryset.order_by()

@@ -9,13 +9,15 @@ Plain successes, which most outcomes are, are written first, by one update; all 
 transaction that locks their rows.
 """
 
+from __future__ import annotations
+
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from enum import Enum
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import IntegrityError
 from django.db.models import Q, QuerySet
@@ -42,6 +44,9 @@ from django_leasequeue.jobs.claimed_job import (
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater, Succeeded
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 # Seconds for which a settle is repeated through passing trouble; the settler tries until the
 # lease ends.
@@ -80,7 +85,7 @@ class _LeaseEnded(Exception):
 
 
 def settle(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     finished: _Finished,
     with_writes: bool = False,
     recognise: bool = True,
@@ -115,7 +120,7 @@ def settle(
 
 
 def _settle_all(
-    rows: QuerySet[Any], finished: _Finished, with_writes: bool, recognise: bool
+    rows: QuerySet[Job], finished: _Finished, with_writes: bool, recognise: bool
 ) -> list[SettleResult]:
     token_only = with_writes and db.keeps_others_out(rows.db)
     written: set[ClaimedJob] = set()
@@ -134,7 +139,7 @@ def _settle_all(
 
 
 def _settle_plain(
-    rows: QuerySet[Any], finished: _Finished, token_only: bool, in_block: bool
+    rows: QuerySet[Job], finished: _Finished, token_only: bool, in_block: bool
 ) -> set[ClaimedJob]:
     """Write plain successes by one update for each safety buffer; return the jobs written.
 
@@ -182,7 +187,7 @@ def _settle_plain(
 
 
 def _settle_others(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     finished: _Finished,
     token_only: bool,
     with_writes: bool,
@@ -206,7 +211,7 @@ def _settle_others(
 
 
 def _settle_locked(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     finished: _Finished,
     token_only: bool,
     removing: bool,
@@ -232,8 +237,8 @@ def _settle_locked(
 
 
 def _lasting(
-    rows: QuerySet[Any], jobs: list[ClaimedJob], token_only: bool = False
-) -> QuerySet[Any]:
+    rows: QuerySet[Job], jobs: list[ClaimedJob], token_only: bool = False
+) -> QuerySet[Job]:
     """Return the rows of these jobs, all of one safety buffer, whose leases last.
 
     A row may have the token of another of these jobs. So write only to those that _lock() returned.
@@ -248,7 +253,7 @@ def _lasting(
 
 
 def _lock(
-    rows: QuerySet[Any], jobs: list[ClaimedJob], token_only: bool
+    rows: QuerySet[Job], jobs: list[ClaimedJob], token_only: bool
 ) -> dict[ClaimedJob, PendingRequests]:
     """Lock the rows that have the id and the token of one of these jobs; return their requests."""
     by_buffer = defaultdict(list)
@@ -306,7 +311,7 @@ def _kind(job: ClaimedJob, outcome: Outcome) -> Any:
 
 
 def _write(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     columns: dict[str, Any],
     jobs: list[ClaimedJob],
     token_only: bool,
@@ -316,7 +321,7 @@ def _write(
 
 
 def _remove(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     jobs: list[ClaimedJob],
     columns: dict[str, Any],
     token_only: bool,
@@ -337,7 +342,7 @@ def _remove(
 
 
 def removed_at_once(
-    rows: QuerySet[Any], jobs: list[ClaimedJob], status: Status
+    rows: QuerySet[Job], jobs: list[ClaimedJob], status: Status
 ) -> list[ClaimedJob]:
     """Return the jobs whose rows are removed as soon as they have this status."""
     if status not in FINAL:
@@ -361,7 +366,7 @@ def _rule(task: str, queue: str, status: Status) -> Rule:
 
 
 def why_not_written(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     missed: list[tuple[ClaimedJob, Outcome]],
     recognise: bool = True,
 ) -> dict[ClaimedJob, SettleResult]:

@@ -4,9 +4,11 @@ Both are written only while the lease is the run's: a worker that lost it record
 are read only while the job's row has the run's token, so they are never those of another job.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.db import IntegrityError, transaction
 from django.db.models import (
@@ -32,6 +34,9 @@ from django_leasequeue.jobs.claimed_job import (
     why_lost,
 )
 
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job, Step
+
 # Seconds for which a write of progress waits for a lock and is repeated through passing trouble;
 # the next one comes soon.
 RERUN_FOR = 1.0
@@ -39,7 +44,7 @@ RERUN_FOR = 1.0
 STEP_RERUN_FOR = 1.0
 
 
-def progress(rows: QuerySet[Any], job: ClaimedJob, text: str) -> bool:
+def progress(rows: QuerySet[Job], job: ClaimedJob, text: str) -> bool:
     """Store a running job's progress, a JSON text; return False if its lease is not this run's.
 
     Then nothing is written: the row has another token, or the lease is too close to its end.
@@ -49,7 +54,7 @@ def progress(rows: QuerySet[Any], job: ClaimedJob, text: str) -> bool:
     return bool(db.retry_transient(rows.db, RERUN_FOR, write.update, progress=value))
 
 
-def step_names(rows: QuerySet[Any], job: ClaimedJob) -> set[str]:
+def step_names(rows: QuerySet[Job], job: ClaimedJob) -> set[str]:
     """Return the names of the steps that the job's round has recorded. Raises JobRunAborted."""
     # An outer join: a job without steps returns None, and only a lost claim returns nothing.
     of_round = FilteredRelation("steps", condition=Q(steps__round=job.round))
@@ -60,7 +65,7 @@ def step_names(rows: QuerySet[Any], job: ClaimedJob) -> set[str]:
     return names - {None}
 
 
-def step_result(rows: QuerySet[Any], job: ClaimedJob, name: str) -> Any:
+def step_result(rows: QuerySet[Job], job: ClaimedJob, name: str) -> Any:
     """Return the result of a step that the job's round has recorded. Raises JobRunAborted."""
     recorded = own_row(rows, job).filter(steps__round=job.round, steps__name=name)
     for result in recorded.order_by().values_list("steps__result", flat=True):
@@ -70,7 +75,7 @@ def step_result(rows: QuerySet[Any], job: ClaimedJob, name: str) -> Any:
 
 
 def record_step(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     job: ClaimedJob,
     name: str,
     result: str,
@@ -103,7 +108,7 @@ def record_step(
 
 
 def _record(
-    rows: QuerySet[Any],
+    rows: QuerySet[Job],
     job: ClaimedJob,
     name: str,
     result: str,
@@ -124,14 +129,14 @@ def _record(
         return _insert(rows, job, name, result, seconds)
 
 
-def _in_savepoint(rows: QuerySet[Any], write: Callable[[], Any]) -> bool:
+def _in_savepoint(rows: QuerySet[Job], write: Callable[[], Any]) -> bool:
     # The error for a step that is there already must not break the caller's transaction.
     with transaction.atomic(using=rows.db):
         return write()
 
 
 def _insert(
-    rows: QuerySet[Any], job: ClaimedJob, name: str, result: str, seconds: float
+    rows: QuerySet[Job], job: ClaimedJob, name: str, result: str, seconds: float
 ) -> bool:
     """Insert the step by one statement, which also checks the lease and locks the job's row."""
     new = {
@@ -147,6 +152,6 @@ def _insert(
     return bool(db.insert_from(_steps(rows), lease_of(rows, job), new))
 
 
-def _steps(rows: QuerySet[Any]) -> QuerySet[Any]:
-    relation = rows.model._meta.get_field("steps")
-    return relation.related_model._base_manager.using(rows.db)
+def _steps(rows: QuerySet[Job]) -> QuerySet[Step]:
+    model: type[Step] = db.get_sibling_model(rows.model, "Step")
+    return model._base_manager.using(rows.db)

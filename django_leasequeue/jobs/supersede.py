@@ -5,11 +5,13 @@ Pending jobs are cancelled in the dispatch's transaction. Running jobs go on, bu
 deferred write, so that a slow caller doesn't cost them their leases.
 """
 
+from __future__ import annotations
+
 import random
 import time
 from collections import defaultdict
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.db.models import BigIntegerField, QuerySet
 from django.db.models.functions import Coalesce, Greatest
@@ -22,6 +24,9 @@ from django_leasequeue.jobs.dependencies import UNFINISHED
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks.job_spec import PreparedJob
 
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
+
 # Seconds to poll for a locked job after the commit. A claim, a renewal or a settle is over long
 # before; the dispatch doesn't wait for another caller's transaction.
 MAX_LOCK_WAIT = 0.25
@@ -29,7 +34,7 @@ MAX_LOCK_WAIT = 0.25
 Newest = dict[str, int]
 
 
-def supersede(rows: QuerySet[Any], wanted: list[PreparedJob], jobs: list[Any]) -> None:
+def supersede(rows: QuerySet[Job], wanted: list[PreparedJob], jobs: list[Any]) -> None:
     """Supersede the older jobs of these new jobs' keys, in the transaction that inserts them.
 
     Jobs that are running or locked are left until after the commit. So are those that a rival
@@ -54,23 +59,29 @@ def supersede(rows: QuerySet[Any], wanted: list[PreparedJob], jobs: list[Any]) -
     deferred.defer(rows, partial(_supersede_remaining, rows, newest), left, find_more)
 
 
-def _older_jobs(rows: QuerySet[Any], newest: Newest) -> dict[int, str]:
+def _older_jobs(rows: QuerySet[Job], newest: Newest) -> dict[int, str]:
     """Return by id the status of the older pending and running jobs of these keys; take no lock."""
     older = {}
     keys = list(newest)
     for start in range(0, len(keys), ROWS // 2):
-        of_keys = rows.filter(concurrency_key__in=keys[start : start + ROWS // 2])
-        of_keys = of_keys.order_by().values_list("pk", "concurrency_key", "status")
+        jobs = rows.filter(concurrency_key__in=keys[start : start + ROWS // 2])
+        of_keys = jobs.order_by().values_list("pk", "concurrency_key", "status")
         pending = of_keys.filter(status=Status.PENDING, blocked__in=list(Blocked))
         running = of_keys.filter(status=Status.RUNNING)
         # One statement, so that a job is found even as it moves from one status to the other.
         with db.force_index(rows, "leasequeue_keyed"):
             found = pending.union(running, all=True).order_by()
-            older.update({pk: status for pk, key, status in found if pk < newest[key]})
+            older.update(
+                {
+                    pk: status
+                    for pk, key, status in found
+                    if key is not None and pk < newest[key]
+                }
+            )
     return older
 
 
-def _supersede_remaining(rows: QuerySet[Any], newest: Newest, ids: set[int]) -> None:
+def _supersede_remaining(rows: QuerySet[Job], newest: Newest, ids: set[int]) -> None:
     """Supersede these jobs whether they are pending or running; poll briefly for locked ones."""
     deadline = clock.now() + MAX_LOCK_WAIT
     for some in batches(ids):
@@ -86,7 +97,7 @@ def _supersede_remaining(rows: QuerySet[Any], newest: Newest, ids: set[int]) -> 
 
 
 def _supersede(
-    rows: QuerySet[Any], newest: Newest, ids: list[int], statuses: list[Status]
+    rows: QuerySet[Job], newest: Newest, ids: list[int], statuses: list[Status]
 ) -> set[int]:
     """Supersede those of these jobs that have one of the statuses; return those it could lock."""
     with db.write_transaction(rows):

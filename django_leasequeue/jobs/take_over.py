@@ -4,9 +4,11 @@ The rules are those of a dispatch: the other job keeps the id while its hold las
 after that.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from enum import Enum
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.db import Error, IntegrityError, transaction
 from django.db.models import QuerySet
@@ -15,6 +17,9 @@ from django_leasequeue import clock, db, dedup
 from django_leasequeue.jobs import deferred
 from django_leasequeue.jobs.actions import RERUN_FOR
 from django_leasequeue.jobs.duplicates import release_ids
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 
 class Fate(Enum):
@@ -31,7 +36,7 @@ Answer = tuple[Fate, int | None]
 
 
 def until_decided(
-    rows: QuerySet[Any], change: Callable[..., Answer], *arguments: Any
+    rows: QuerySet[Job], change: Callable[..., Answer], *arguments: Any
 ) -> Answer:
     """Call `change(rows, *arguments)` in a transaction until no rival is in its way.
 
@@ -59,13 +64,13 @@ def until_decided(
 
 
 def _pass(
-    rows: QuerySet[Any], change: Callable[..., Answer], *arguments: Any
+    rows: QuerySet[Job], change: Callable[..., Answer], *arguments: Any
 ) -> Answer:
     with db.write_transaction(rows), db.bounded_transaction(rows.db, RERUN_FOR):
         return change(rows, *arguments)
 
 
-def take_over(rows: QuerySet[Any], queue: str, dedup_id: str) -> Answer:
+def take_over(rows: QuerySet[Job], queue: str, dedup_id: str) -> Answer:
     """Take the id from a job that has it but holds it no longer; a holder keeps it."""
     holder = db.find_holder(rows, queue, dedup_id)
     if holder is None:

@@ -3,10 +3,12 @@
 A wait reads the rows again and again, with pauses that grow with the time it has taken.
 """
 
+from __future__ import annotations
+
 import asyncio
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import sync_to_async
 from django.db import transaction
@@ -25,6 +27,9 @@ from django_leasequeue.exceptions import (
 from django_leasequeue.jobs import changes, expiry
 from django_leasequeue.jobs.identity import same_job
 from django_leasequeue.states import FINAL, Status
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 # The pause between two looks, in seconds: a tenth of the wait so far, within these bounds. So the
 # end is noticed late by a tenth of the time it took, at most by half a second, and a long wait
@@ -81,12 +86,12 @@ class Wait:
         return pause
 
 
-def wait_for(job: Any, rows: QuerySet[Any], timeout: Duration | None) -> Wait:
+def wait_for(job: Job, rows: QuerySet[Job], timeout: Duration | None) -> Wait:
     """Return the wait for a job's end; after it, the instance shows what the row holds."""
     return Wait(lambda: has_ended(job, rows), timeout)
 
 
-def has_ended(job: Any, rows: QuerySet[Any]) -> bool:
+def has_ended(job: Job, rows: QuerySet[Job]) -> bool:
     """Whether the job has ended; if so, the instance is read again.
 
     Raises JobGone, and WaitInTransaction where the caller's transaction could never see the end.
@@ -103,7 +108,7 @@ def has_ended(job: Any, rows: QuerySet[Any]) -> bool:
     return _seen(look, rows)
 
 
-def have_ended(jobs: QuerySet[Any], rows: QuerySet[Any]) -> bool:
+def have_ended(jobs: QuerySet[Job], rows: QuerySet[Job]) -> bool:
     """Whether none of these jobs is pending or runs. `jobs`: a queryset, which is run again."""
     polled = jobs
     if not jobs.query.is_sliced:
@@ -114,7 +119,7 @@ def have_ended(jobs: QuerySet[Any], rows: QuerySet[Any]) -> bool:
 
 
 def _any_unfinished(
-    polled: QuerySet[Any], jobs: QuerySet[Any], rows: QuerySet[Any]
+    polled: QuerySet[Job], jobs: QuerySet[Job], rows: QuerySet[Job]
 ) -> bool:
     """Whether any of the `polled` jobs is pending or running.
 
@@ -132,7 +137,7 @@ def _any_unfinished(
     return any(status not in FINAL for _, status, _ in found.all())
 
 
-def result_of(job: Any) -> Any:
+def result_of(job: Job) -> Any:
     """Return the result of a job that has ended, or raise JobFailed or JobWasCancelled."""
     if job.status == Status.CANCELLED:
         raise JobWasCancelled(job.pk, changes.reason_of_cancel(job.events) or "")
@@ -141,13 +146,13 @@ def result_of(job: Any) -> Any:
     return job.result
 
 
-def timeout_error(job: Any, rows: QuerySet[Any], timeout: float | None) -> WaitTimeout:
+def timeout_error(job: Job, rows: QuerySet[Job], timeout: float | None) -> WaitTimeout:
     """Return the error for a wait whose time was up before the job ended; read the job again."""
     read(job, rows)
     return WaitTimeout(f"job {job.pk} ({job.status})", timeout)
 
 
-def read(job: Any, rows: QuerySet[Any]) -> None:
+def read(job: Job, rows: QuerySet[Job]) -> None:
     """Read the instance again, or raise JobGone."""
     try:
         job.refresh_from_db(using=rows.db)
@@ -155,14 +160,14 @@ def read(job: Any, rows: QuerySet[Any]) -> None:
         raise JobGone(job.pk) from None
 
 
-def _seen(look: Callable[[], bool], rows: QuerySet[Any]) -> bool:
+def _seen(look: Callable[[], bool], rows: QuerySet[Job]) -> bool:
     over = db.retry_transient(rows.db, _RERUN_FOR, look)
     if not over and db.in_transaction(transaction.get_connection(rows.db)):
         raise WaitInTransaction(rows.db)
     return over
 
 
-def _failure(job: Any) -> JobFailed:
+def _failure(job: Job) -> JobFailed:
     errors = job.errors if isinstance(job.errors, list) else []
     last = errors[-1] if errors and isinstance(errors[-1], dict) else {}
     return JobFailed(

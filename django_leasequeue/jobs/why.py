@@ -4,8 +4,10 @@ The causes that hold the job back now come first. causes.py has what a cause is,
 to find them, and the causes that several answers share.
 """
 
+from __future__ import annotations
+
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.db.models import Q, QuerySet
 from django.utils.translation import gettext as _
@@ -30,6 +32,9 @@ from django_leasequeue.jobs.dependencies import REMOVED
 from django_leasequeue.states import FINAL, GROUP_WAITS, Blocked, Status
 from django_leasequeue.tasks import registry
 
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
+
 # Jobs ahead of a job that are counted; where there are more, the answer says only that.
 MOST_AHEAD = 1000
 # Jobs with slots that are named.
@@ -38,7 +43,7 @@ MOST_NAMED = 10
 MOST_COUNTED = 1000
 
 
-def why(rows: QuerySet[Any], identity: dict[str, Any]) -> list[Cause]:
+def why(rows: QuerySet[Job], identity: dict[str, Any]) -> list[Cause]:
     """Return why a job is not running, or what it does instead. `identity`: see identity.py.
 
     At least one cause; what holds it back now comes first. At most seven statements, however
@@ -60,7 +65,7 @@ def why(rows: QuerySet[Any], identity: dict[str, Any]) -> list[Cause]:
     return [Cause(Kind.UNKNOWN_STATUS, sentence % data, data)]
 
 
-def _gone(rows: QuerySet[Any], pk: Any) -> Cause:
+def _gone(rows: QuerySet[Job], pk: Any) -> Cause:
     sentence = _(
         "There is no job %(job)s in database “%(database)s”: it has ended and was removed "
         "(RETENTION), or its dispatch was rolled back or is not committed yet."

@@ -196,18 +196,19 @@ def _used_up(rows: QuerySet[Any], limits: set[Limit], cutoff: datetime) -> set[L
         windows = {
             pk: Window(starts, per, at)
             for pk, starts, per in stored.values_list("pk", "starts", "per")
+            if per is not None
         }
         for rate in rates:
             # A start after the cutoff closes the window too.
             if rate.line in windows and windows[rate.line].opens_at(rate.limit) > at:
                 used_up.add(rate)
     if keys:
-        stored = slots.slots_of(rows).filter(key__in={key.key for key in keys})
+        taken = slots.slots_of(rows).filter(key__in={key.key for key in keys})
         holders, active = {}, set()
-        for key, pairs, used_at in stored.values_list("key", "holders", "used_at"):
-            holders[key] = {pk for pk, _ in slots.read_holders(pairs)}
+        for name, pairs, used_at in taken.values_list("key", "holders", "used_at"):
+            holders[name] = {pk for pk, _ in slots.read_holders(pairs)}
             if used_at > cutoff:
-                active.add(key)
+                active.add(name)
         running = _running_since(rows, set().union(*holders.values()), cutoff)
         for key in keys:
             in_use = len(running.intersection(holders.get(key.key, ())))

@@ -1,0 +1,25 @@
+"""Look up fields and models by name, with types that a type checker can use."""
+
+from typing import Any
+
+from django.core.exceptions import FieldDoesNotExist
+from django.db.models import Field, Model
+
+
+def get_field(model: type[Model], name: str) -> "Field[Any, Any]":
+    """Return a field of the model. Unlike Options.get_field(), never a reverse relation."""
+    field = model._meta.get_field(name)
+    if not isinstance(field, Field):
+        raise FieldDoesNotExist(f"{model.__name__}.{name} is a reverse relation.")
+    return field
+
+
+def get_column(model: type[Model], name: str) -> str:
+    """Return the unquoted name of a field's column. "pk" names the primary key."""
+    field = model._meta.pk if name == "pk" else get_field(model, name)
+    return str(field.column)
+
+
+def get_sibling_model(model: type[Model], name: str) -> type[Any]:
+    """Return another model of the same app, for modules that the models themselves import."""
+    return model._meta.apps.get_model(model._meta.app_label, name)
