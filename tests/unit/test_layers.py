@@ -27,13 +27,11 @@ def test_import_contracts():
 
 
 def test_no_import_cycles():
-    """Imports in functions and those for type checkers count, too."""
-    graph = grimp.build_graph("django_leasequeue", cache_dir=None)
+    """Imports in functions count, too. Those for type checkers don't: any module may name Job."""
+    graph = grimp.build_graph(
+        "django_leasequeue", cache_dir=None, exclude_type_checking_imports=True
+    )
     imports = {m: graph.find_modules_directly_imported_by(m) for m in graph.modules}
-    # Job has its manager, whose annotations name Job: as a result, and in `after`.
-    managers, models = "django_leasequeue.managers", "django_leasequeue.models"
-    imports[managers] -= {models}
-    imports["django_leasequeue.tasks.job_spec"] -= {managers, models}
     TopologicalSorter(imports).prepare()  # its CycleError names the modules
 
 
