@@ -41,9 +41,9 @@ def _measure(options):
     from benchmarks.ticking.schedule import copy_schedule
     from django_leasequeue import cron, db, every
     from django_leasequeue.models import Job, Schedule
-    from django_leasequeue.schedules import Declarer
+    from django_leasequeue.schedules.declarations import Declarer
+    from django_leasequeue.schedules.scheduler import Scheduler
     from django_leasequeue.tasks import registry
-    from django_leasequeue.worker.child.scheduler import Scheduler
 
     rows, yearly = Schedule.objects, cron("0 7 1 7 *", tz="Europe/Paris", args=[1])
 

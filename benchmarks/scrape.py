@@ -31,15 +31,15 @@ def main(arguments=None):
 
 def _measure(jobs):
     from benchmarks.rows import fill
-    from django_leasequeue.monitoring import prometheus, runs
+    from django_leasequeue.monitoring import prometheus, run_counts
     from tests.support.many_jobs import analyze
 
-    stats, now = runs.RunStats(), datetime.now(UTC)
+    stats, now = run_counts.RunStats(), datetime.now(UTC)
     stats.add("succeeded", 1, 1)
     for queue in "abcdefghij":
         fill(jobs // 20, queue=queue, status="succeeded", finished_at=now)
         fill(jobs // 20, queue=queue)
-        runs.Report(
+        run_counts.Report(
             "default", {(queue, f"{queue}{n}"): stats for n in range(10)}
         ).send()
     analyze("default")

@@ -18,7 +18,7 @@ from django.utils.translation import ngettext
 from django_leasequeue.clock import local_time, span, with_isoformat
 from django_leasequeue.conf import conf
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs import changes
+from django_leasequeue.jobs import row_updates
 from django_leasequeue.jobs.causes import (
     cancelled_after,
     first_line,
@@ -236,7 +236,9 @@ def _due(job: Any, now: datetime) -> Iterator[Event]:
     elif (
         job.run_at > job.created_at + _AT_ONCE
         and (job.run_at <= job.started_at if job.started_at else not job.claims)
-        and not any(one["kind"] == changes.MADE_DUE for one in changes.read(job.events))
+        and not any(
+            one["kind"] == row_updates.MADE_DUE for one in row_updates.read(job.events)
+        )
     ):
         # A retry or a snooze would have moved run_at past the first claim: this is the first time.
         yield Event(job.run_at, Kind.DUE, _("It became due."))
@@ -251,27 +253,27 @@ def by_hand(job: Any) -> Iterator[Event]:
     Entries of kinds that only a newer release knows are left out.
     """
     asked = False
-    for entry in changes.read(job.events):
+    for entry in row_updates.read(job.events):
         kind, at = entry["kind"], instant(entry.get("at"))
         data = {name: entry[name] for name in entry if name not in ("kind", "at")}
-        asked = asked or kind == changes.CANCEL_REQUESTED
-        if kind == changes.RELEASED:
+        asked = asked or kind == row_updates.CANCEL_REQUESTED
+        if kind == row_updates.RELEASED:
             yield Event(at, Kind.RELEASED, _released(data), data=data)
-        elif kind == changes.EXPIRED:
+        elif kind == row_updates.EXPIRED:
             yield _expired(at)
-        elif kind == changes.RESULT_NOT_STORED:
+        elif kind == row_updates.RESULT_NOT_STORED:
             sentence = _("Its result could not be stored.")
             yield Event(at, Kind(kind), sentence, str(data.get("reason", "")), data)
-        elif kind == changes.UNBLOCKED:
+        elif kind == row_updates.UNBLOCKED:
             yield Event(at, Kind.UNBLOCKED, _("The jobs that it follows have ended."))
-        elif kind == changes.CANCELLED and data.keys() & {"predecessor", "group"}:
+        elif kind == row_updates.CANCELLED and data.keys() & {"predecessor", "group"}:
             yield Event(at, Kind.CANCELLED, cancelled_after(data), data=data)
         elif kind in _words():
             plain, with_name = _words()[kind]
             words = {"by": data.get("by"), "was": _former(job, data.get("was"))}
             sentence = (with_name if data.get("by") else plain) % words
             detail = ""
-            if kind == changes.SUPERSEDED and "job" in data:
+            if kind == row_updates.SUPERSEDED and "job" in data:
                 sentence = _("Superseded by job %(job)s.") % {"job": data["job"]}
             elif isinstance(reason := data.get("reason"), str):
                 sentence, detail = _cancelled_by_task(reason)
@@ -284,23 +286,26 @@ def by_hand(job: Any) -> Iterator[Event]:
 def _words() -> dict[str, tuple[str, str]]:
     """Return two sentences for each kind: without and with the name of who did it."""
     return {
-        changes.CANCELLED: (_("Cancelled."), _("Cancelled by %(by)s.")),
-        changes.CANCEL_REQUESTED: (
+        row_updates.CANCELLED: (_("Cancelled."), _("Cancelled by %(by)s.")),
+        row_updates.CANCEL_REQUESTED: (
             _("Cancel requested."),
             _("Cancel requested by %(by)s."),
         ),
-        changes.SUPERSEDED: (
+        row_updates.SUPERSEDED: (
             _("Superseded by a newer job of its concurrency key."),
             _(
                 "Superseded by a newer job of its concurrency key, dispatched by %(by)s."
             ),
         ),
-        changes.RETRIED: (
+        row_updates.RETRIED: (
             _("Set to run again, in a new round."),
             _("Set to run again by %(by)s, in a new round."),
         ),
-        changes.MADE_DUE: (_("Made due at once."), _("Made due at once by %(by)s.")),
-        changes.CHANGED: (
+        row_updates.MADE_DUE: (
+            _("Made due at once."),
+            _("Made due at once by %(by)s."),
+        ),
+        row_updates.CHANGED: (
             _("Changed. Before: %(was)s."),
             _("Changed by %(by)s. Before: %(was)s."),
         ),
@@ -335,22 +340,22 @@ def _shown(value: Any) -> str:
 def _released(data: dict[str, Any]) -> str:
     words = {"worker": data.get("worker"), "by": data.get("by")}
     match data.get("why"):
-        case changes.WORKER_STOPS:
+        case row_updates.WORKER_STOPS:
             sentence = _("Given back by %(worker)s, which was stopped.")
-        case changes.NEIGHBOUR_TIMEOUT:
+        case row_updates.NEIGHBOUR_TIMEOUT:
             sentence = _(
                 "Given back: %(worker)s was killed because another of its jobs did not stop at "
                 "its time limit."
             )
-        case changes.WORKER_STALLED:
+        case row_updates.WORKER_STALLED:
             sentence = _("Given back: %(worker)s had stalled and was replaced.")
-        case changes.LEASE_LOST:
+        case row_updates.LEASE_LOST:
             sentence = _(
                 "Given back by %(worker)s, which could no longer be sure of its lease."
             )
-        case changes.BY_HAND if data.get("by"):
+        case row_updates.BY_HAND if data.get("by"):
             sentence = _("Taken from its worker by %(by)s.")
-        case changes.BY_HAND:
+        case row_updates.BY_HAND:
             sentence = _("Taken from its worker by hand.")
         case _:
             sentence = _("Given back.")
@@ -400,7 +405,7 @@ def _known(job: Any) -> dict[datetime, _Claim]:
         found[job.started_at] = _Claim(first, None)
     errors = job.errors if isinstance(job.errors, list) else []
     failed = [entry for entry in errors if isinstance(entry, dict)]
-    for entry in [*failed, *changes.read(job.events)]:
+    for entry in [*failed, *row_updates.read(job.events)]:
         at = instant(entry.get("started_at"))
         if at is not None:
             worker, attempt = entry.get("worker"), entry.get("attempt")
@@ -561,10 +566,10 @@ def ended(job: Any) -> Iterator[Event]:
 
 
 def _has_cancel_event(job: Any) -> bool:
-    entries = changes.read(job.events)
+    entries = row_updates.read(job.events)
     return bool(entries) and entries[-1]["kind"] in (
-        changes.CANCELLED,
-        changes.SUPERSEDED,
+        row_updates.CANCELLED,
+        row_updates.SUPERSEDED,
     )
 
 

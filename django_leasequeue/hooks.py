@@ -7,8 +7,8 @@ from typing import Any
 
 from django.utils.module_loading import import_string
 
-from django_leasequeue import imports
-from django_leasequeue.imports import without_exit
+from django_leasequeue import user_code
+from django_leasequeue.user_code import without_exit
 
 #: A callback: a function of one argument, the EndedRun, plain or `async def`; or its dotted path.
 Callback = Callable[["EndedRun"], Any] | str
@@ -57,7 +57,7 @@ def check_callback(what: str, callback: Any) -> None:
         kind = type(callback).__name__
         raise TypeError(f"{what} must be a function or its dotted path, not {kind}.")
     try:
-        imports.read(callback).bind(None)
+        user_code.read(callback).bind(None)
     except ValueError:
         pass  # some functions that are written in C have no signature
     except TypeError as error:

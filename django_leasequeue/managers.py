@@ -17,7 +17,7 @@ from asgiref.sync import sync_to_async
 from django.db import Error, models, router
 from django.db.models import QuerySet
 
-from django_leasequeue import db, jobs
+from django_leasequeue import db
 from django_leasequeue.clock import INHERIT, Duration, Expires, Timeout
 from django_leasequeue.concurrency import Concurrencies, Rates, lines, slots
 from django_leasequeue.dedup import (
@@ -28,24 +28,36 @@ from django_leasequeue.dedup import (
     expired,
 )
 from django_leasequeue.exceptions import WaitTimeout
-from django_leasequeue.jobs import causes, expiry, groups, lease, steps
+from django_leasequeue.jobs import (
+    cancel,
+    causes,
+    change,
+    claim,
+    dispatch,
+    expiry,
+    lease,
+    remove,
+    retry,
+    settle,
+    steps,
+    why,
+)
 from django_leasequeue.jobs.actions import batches
 from django_leasequeue.jobs.cancel import CancelResult, requested
 from django_leasequeue.jobs.change import ChangeKeywords, ChangeResult
-from django_leasequeue.jobs.changes import log_changes
 from django_leasequeue.jobs.claim import Claim
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.dispatch import dispatched, is_plain
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.remove import RemoveResult
 from django_leasequeue.jobs.retry import RetryResult, RunNowResult
+from django_leasequeue.jobs.row_updates import log_changes
 from django_leasequeue.jobs.selection import Selection, unordered
 from django_leasequeue.jobs.settle import SettleResult
 from django_leasequeue.jobs.wait import Wait, have_ended
 from django_leasequeue.outcomes import Outcome
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.after import prepare_followers
 from django_leasequeue.tasks.job_spec import (
     After,
     JobSpec,
@@ -54,6 +66,8 @@ from django_leasequeue.tasks.job_spec import (
     prepare_job,
 )
 from django_leasequeue.tasks.keywords import DispatchKeywords
+from django_leasequeue.workflows import groups
+from django_leasequeue.workflows.after import prepare_followers
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -222,14 +236,14 @@ class JobQuerySet(VerbQuerySet["Job"]):
         if after is not None:
             prepare_followers([spec], [prepared], rows.db)
         with db.saying_what_to_migrate(rows):
-            dispatch = Dispatch(*jobs.dispatch.dispatch(rows, prepared))
-            if after_group is not None and dispatch.added:
+            result = Dispatch(*dispatch.dispatch(rows, prepared))
+            if after_group is not None and result.added:
                 groups.start_on_commit(rows)
-            if prepared.follows is not None and dispatch.added:
-                groups.start_on_commit(rows, waiting=[dispatch.job.pk])
-        if dispatch.added:
-            dispatched([dispatch.job], rows.db)
-        return dispatch
+            if prepared.follows is not None and result.added:
+                groups.start_on_commit(rows, waiting=[result.job.pk])
+        if result.added:
+            dispatched([result.job], rows.db)
+        return result
 
     @alters_data
     async def adispatch(
@@ -258,7 +272,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         if len(batch) == 1 and listed[0].after is None and is_plain(batch[0]):
             del listed  # less for the garbage collector to walk
             with db.saying_what_to_migrate(rows):
-                new = jobs.dispatch.dispatch_series(rows, batch[0])
+                new = dispatch.dispatch_series(rows, batch[0])
             dispatched(new, rows.db)
             # As Dispatch._make() does, without a call of Python code for each job.
             pairs = zip(new, repeat(DispatchOutcome.ADDED))
@@ -267,7 +281,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         if any(spec.after is not None or spec.after_group for spec in listed):
             prepare_followers(listed, prepared, rows.db)
         with db.saying_what_to_migrate(rows):
-            done = jobs.dispatch.dispatch_many(rows, prepared)
+            done = dispatch.dispatch_many(rows, prepared)
             if any(one.after_group or one.follows for one in prepared):
                 groups.start_on_commit(rows, waiting=[job.pk for job, _ in done])
         dispatches = list(map(Dispatch._make, done))
@@ -289,7 +303,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         another transaction, or already finished. Available only on a queryset.
         """
         selection = self._select()
-        rows, done = selection.rows, jobs.cancel.cancel(selection)
+        rows, done = selection.rows, cancel.cancel(selection)
         log_changes(rows.db, cancelled=done.cancelled, cancel_requested=done.requested)
         if done.cancelled:
             groups.start_on_commit(rows, ended=done.cancelled)
@@ -315,7 +329,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         """
         selection = self._select_after_expiry()
         followers: set[int] = set()
-        rows, done = selection.rows, jobs.retry.retry(selection, followers)
+        rows, done = selection.rows, retry.retry(selection, followers)
         log_changes(rows.db, retried=done.retried)
         if followers:
             groups.start_on_commit(rows, waiting=followers)
@@ -334,7 +348,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         lists the jobs made due, and the skipped ones by reason. Available only on a queryset.
         """
         selection = self._select_after_expiry()
-        rows, done = selection.rows, jobs.retry.run_now(selection)
+        rows, done = selection.rows, retry.run_now(selection)
         log_changes(rows.db, made_due=done.made_due)
         return done
 
@@ -366,7 +380,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         Raises the same errors as dispatch(), before anything is written: also ValueError if a job
         would expire before it is due. Available only on a queryset.
         """
-        wanted = jobs.change.Wanted(
+        wanted = change.Wanted(
             priority=priority,
             queue=queue,
             delay=delay,
@@ -376,7 +390,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
             max_attempts=max_attempts,
         )
         selection = self._select_after_expiry()
-        done = jobs.change.change(selection, wanted)
+        done = change.change(selection, wanted)
         log_changes(selection.rows.db, changed=done.changed)
         return done
 
@@ -431,7 +445,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         on a queryset.
         """
         selection = self._select()
-        rows, done = selection.rows, jobs.remove.remove(selection)
+        rows, done = selection.rows, remove.remove(selection)
         if done.removed:
             groups.start_on_commit(rows, ended=done.removed)
         return done
@@ -458,7 +472,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         likely: db.Lane | None = None,
     ) -> Claim:
         """See jobs.claim.claim."""
-        return jobs.claim.claim(
+        return claim.claim(
             self._rows(),
             selection,
             limit,
@@ -474,7 +488,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
     @alters_data
     def claim_job(self, pk: int, token: UUID, worker: str) -> ClaimedJob | None:
         """See jobs.claim.claim_job."""
-        return jobs.claim.claim_job(self._rows(), pk, token, worker)
+        return claim.claim_job(self._rows(), pk, token, worker)
 
     @alters_data
     def call_forgotten(self, after: str = "") -> tuple[str, bool]:
@@ -483,7 +497,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
 
     @alters_data
     def start_left_behind(self) -> None:
-        """See jobs.groups.start_left_behind."""
+        """See workflows.groups.start_left_behind."""
         groups.start_left_behind(self._rows())
 
     @alters_data
@@ -531,7 +545,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         recognise: bool = True,
     ) -> list[SettleResult]:
         """See jobs.settle.settle."""
-        return jobs.settle.settle(self._rows(), finished, with_writes, recognise)
+        return settle.settle(self._rows(), finished, with_writes, recognise)
 
     @alters_data
     def release(
@@ -550,7 +564,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
     def start_after_groups(
         self, seen: groups.GroupState | None = None
     ) -> groups.GroupCheck:
-        """See jobs.groups.start."""
+        """See workflows.groups.start."""
         return groups.start(self._rows(), seen)
 
     @alters_data
@@ -569,7 +583,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
         has been imported.
         """
         check_flag("dry_run", dry_run)
-        return jobs.remove.prune(self._rows(), queue, dry_run, after_step)
+        return remove.prune(self._rows(), queue, dry_run, after_step)
 
     # --- Filters
 
@@ -648,7 +662,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
     def _why(self, identity: dict[str, Any]) -> list[causes.Cause]:
         rows = self._rows()
         with db.saying_what_to_migrate(rows):
-            return jobs.why.why(rows, identity)
+            return why.why(rows, identity)
 
     async def awhy(self, pk: int) -> list[causes.Cause]:
         """See why()."""

@@ -37,8 +37,8 @@ def main(arguments=None):
 
 def _run(options, env):
     from benchmarks.ticking import schedule
-    from django_leasequeue.jobs.scheduled import read
     from django_leasequeue.models import Job, Schedule
+    from django_leasequeue.schedules.firing import read
 
     schedule.create("noop", [1])
     began = clock.now()

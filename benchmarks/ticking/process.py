@@ -8,8 +8,8 @@ import django
 def main():
     """Tick, and say so once it is about to."""
     django.setup()
+    from django_leasequeue.schedules.scheduler import Scheduler
     from django_leasequeue.tasks import registry
-    from django_leasequeue.worker.child.scheduler import Scheduler
 
     registry.autodiscover()
     ticker = Scheduler("default")

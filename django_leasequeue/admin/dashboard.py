@@ -44,9 +44,9 @@ from django_leasequeue.monitoring import (
     WorkerFigures,
     overview,
 )
-from django_leasequeue.monitoring.runs import OTHER, RunStats, task_times
+from django_leasequeue.monitoring.run_counts import OTHER, RunStats, task_times
+from django_leasequeue.schedules.cron import CRON
 from django_leasequeue.states import NOT_BLOCKED, Status
-from django_leasequeue.tasks.cron import CRON
 
 logger = logging.getLogger("django_leasequeue.admin")
 # Seconds between two refreshes of an open page.

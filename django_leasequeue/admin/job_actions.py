@@ -30,7 +30,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from django_leasequeue.admin import display
-from django_leasequeue.admin.actions import (
+from django_leasequeue.admin.action_descriptions import (
     CANCEL,
     CHANGE_JOBS,
     RELEASE,
@@ -49,11 +49,12 @@ from django_leasequeue.admin.base import (
 )
 from django_leasequeue.admin.change_form import ChangeForm
 from django_leasequeue.admin.job_search import LARGEST_ID
-from django_leasequeue.jobs import followers, retry
+from django_leasequeue.jobs import retry
 from django_leasequeue.jobs.actions import batches
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.job_spec import dispatched_by
+from django_leasequeue.workflows import followers
 
 logger = logging.getLogger("django_leasequeue.admin")
 # Jobs that one action changes, as many as the list has; it can be done again.

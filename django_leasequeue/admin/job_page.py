@@ -28,12 +28,12 @@ from django_leasequeue.clock import local_time
 from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import has_expired, holds, with_window
 from django_leasequeue.history import LONGEST_RESULT, run_time
-from django_leasequeue.jobs import dependencies
 from django_leasequeue.jobs.causes import in_short, last_error
 from django_leasequeue.jobs.search import State, state_of
 from django_leasequeue.models import GroupWait, Job, Queue, Step, Worker
 from django_leasequeue.states import FINAL, GROUP_WAITS, Blocked, Status
 from django_leasequeue.tasks import job_spec
+from django_leasequeue.workflows import dependencies
 
 # What the template has a place for; anything else is shown as JSON, since other programs may have
 # written the errors.

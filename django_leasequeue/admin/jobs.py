@@ -39,8 +39,8 @@ from django_leasequeue.admin.job_page import (
     timeline,
     timing,
 )
-from django_leasequeue.jobs import dependencies
 from django_leasequeue.models import Job
+from django_leasequeue.workflows import dependencies
 
 STATE = display.of_row(Job, "status", job_page.state)
 TASK = display.column(Job, "task", display.short)

@@ -19,14 +19,14 @@ from django_leasequeue.admin.display import without_directions
 from django_leasequeue.clock import local_time
 from django_leasequeue.db import database_now
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
-from django_leasequeue.jobs import schedule_changes, scheduled
 from django_leasequeue.models import Schedule
 from django_leasequeue.parsing import check_day_and_month, check_local_time
-from django_leasequeue.schedules import digest_of
+from django_leasequeue.schedules import editing, firing
+from django_leasequeue.schedules.cron import CRON
+from django_leasequeue.schedules.declarations import digest_of
+from django_leasequeue.schedules.recurrence import LONGEST_SCHEDULE, Recurrence
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.cron import CRON
 from django_leasequeue.tasks.errors import message_of
-from django_leasequeue.tasks.recurrence import LONGEST_SCHEDULE, Recurrence
 
 # The columns that the user decides, in the form's order.
 FIELDS = (
@@ -183,7 +183,7 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
         )
         # A web process need not have imported all tasks.
         data["task"] = schedule.task = registry.resolve(schedule.task).name
-        scheduled.check(schedule)
+        firing.check(schedule)
 
     def validate_unique(self) -> None:
         """See ModelForm. Asked where schedules are written: a replica may be late."""
@@ -198,7 +198,7 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
         rows = Schedule.objects.using(router.db_for_write(Schedule))
         values = {name: getattr(schedule, name) for name in FIELDS}
         if schedule.pk is None:
-            new = schedule_changes.new_schedule(rows, values, database_now(rows.db))
+            new = editing.new_schedule(rows, values, database_now(rows.db))
             new.save(using=rows.db)
             schedule.pk = new.pk
         else:
@@ -209,7 +209,7 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
                 for name, value in values.items()
                 if _digest(value) != stored[name]
             }
-            schedule_changes.change(rows, [schedule.pk], edited)
+            editing.change(rows, [schedule.pk], edited)
         schedule.refresh_from_db(using=rows.db)
 
 

@@ -25,14 +25,15 @@ from django_leasequeue.admin import display
 from django_leasequeue.admin.base import ReadOnlyAdmin, may, of_admin
 from django_leasequeue.admin.display import group
 from django_leasequeue.admin.schedule_form import FIELDS, ScheduleForm
-from django_leasequeue.jobs import scheduled
-from django_leasequeue.jobs.schedule_changes import CODE
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.models.schedule import ScheduleQuerySet
-from django_leasequeue.schedules import is_declared, preview
+from django_leasequeue.schedules import firing
+from django_leasequeue.schedules.declarations import is_declared
+from django_leasequeue.schedules.editing import CODE
+from django_leasequeue.schedules.listing import preview
+from django_leasequeue.schedules.warnings import schedule_warnings
 from django_leasequeue.tasks.errors import message_of
 from django_leasequeue.tasks.job_spec import dispatched_by
-from django_leasequeue.tasks.schedule_warnings import schedule_warnings
 
 # Firings and jobs that are shown.
 FIRINGS, JOBS = 20, 10
@@ -208,7 +209,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         if schedule.state == "broken":
             # The tick that it fails at is past.
             return Truncator(schedule.problem).chars(80)
-        coming = scheduled.next_tick(schedule, schedule.read_at)
+        coming = firing.next_tick(schedule, schedule.read_at)
         return display.EMPTY if coming is None else clock.local_time(coming)
 
     @admin.display(description=gettext_lazy("last job"))
@@ -223,7 +224,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
     @admin.display(description=gettext_lazy("Next ticks"))
     def next_firings(self, schedule: Any) -> str:
         """A table of the next ticks, in the schedule's zone and in that of the page."""
-        start = max(schedule.read_at, scheduled.counted_from(schedule))
+        start = max(schedule.read_at, firing.counted_from(schedule))
         try:
             found = list(preview(schedule.ticks, schedule.tz, start, FIRINGS))
         except ValueError as error:

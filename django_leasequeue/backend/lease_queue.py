@@ -39,12 +39,12 @@ from django_leasequeue.exceptions import (
     UnknownTask,
     UnsupportedResult,
 )
-from django_leasequeue.imports import here
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import Answers, TaskOptions
 from django_leasequeue.tasks.serialization import dump
+from django_leasequeue.user_code import here
 from django_leasequeue.worker.log import add_task_frame
 
 if TYPE_CHECKING:

@@ -15,10 +15,10 @@ from django.tasks.exceptions import InvalidTask
 
 from django_leasequeue.clock import INHERIT, check_time_limit
 from django_leasequeue.dedup import check_queue
-from django_leasequeue.imports import Place
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import when_expired
 from django_leasequeue.tasks.options import TaskAdapter, TaskOptions
+from django_leasequeue.user_code import Place
 
 # Options of a single job, which using() may change.
 JOB_OPTIONS = (

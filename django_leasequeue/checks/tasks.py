@@ -20,11 +20,11 @@ from django_leasequeue.checks import failed_import, new_message, told
 from django_leasequeue.concurrency import of_queue
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import as_dedup
-from django_leasequeue.jobs import scheduled
 from django_leasequeue.models import Job, Schedule
+from django_leasequeue.schedules import firing
+from django_leasequeue.schedules.warnings import schedule_warnings
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
-from django_leasequeue.tasks.schedule_warnings import schedule_warnings
 
 # Modules of tests, as Django's and pytest's conventions name them.
 _TESTS = re.compile(r"(^|\.)(tests?|test_\w+|\w+_tests?|conftest)(\.|$)")
@@ -149,7 +149,7 @@ def check_schedules(task: TaskOptions) -> Iterator[CheckMessage]:
     for rule in task.schedule:
         schedule = Schedule(name=rule.name, **rule.columns(task.name))
         try:
-            scheduled.check(schedule)
+            firing.check(schedule)
         except Exception as error:
             yield new_message(
                 "E205",

@@ -17,16 +17,16 @@ from django_leasequeue.concurrency import slots
 from django_leasequeue.fields import NOW, UTCDateTimeField
 from django_leasequeue.jobs import deferred
 from django_leasequeue.jobs.actions import RERUN_FOR, batches, in_batches
-from django_leasequeue.jobs.changes import (
+from django_leasequeue.jobs.row_updates import (
     CANCEL_REQUESTED,
     CANCELLED,
     NO_RERUN,
     cancelled,
     event_by_user,
 )
-from django_leasequeue.jobs.dependencies import UNFINISHED
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.states import Status
+from django_leasequeue.workflows.dependencies import UNFINISHED
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

@@ -19,7 +19,7 @@ from django.utils.translation import ngettext
 from django_leasequeue import db
 from django_leasequeue.clock import local_time, with_isoformat
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs import changes
+from django_leasequeue.jobs import row_updates
 from django_leasequeue.jobs.queues import accepts
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
@@ -163,9 +163,12 @@ def causes_of_ended(view: JobView) -> list[Cause]:
             return [Cause(Kind.SUCCEEDED, sentence % words, data)]
         case Status.FAILED:
             return [_failed(row, data, words)]
-    asked, reason = row["cancel_requested_at"], changes.reason_of_task(row["events"])
+    asked, reason = (
+        row["cancel_requested_at"],
+        row_updates.reason_of_task(row["events"]),
+    )
     data["requested_at"] = asked
-    if failure := changes.failure_before(row["events"]):
+    if failure := row_updates.failure_before(row["events"]):
         return [Cause(Kind.CANCELLED, cancelled_after(failure), data | failure)]
     if reason is not None:
         data["reason"] = reason
@@ -173,8 +176,8 @@ def causes_of_ended(view: JobView) -> list[Cause]:
         if reason:
             words["reason"] = first_line(reason)
             sentence = _("Its own task cancelled it, at %(at)s: %(reason)s")
-    elif row["expires_at"] and changes.ended_by_expiry(row["events"]):
-        data |= {"reason": changes.EXPIRED, "expires_at": row["expires_at"]}
+    elif row["expires_at"] and row_updates.ended_by_expiry(row["events"]):
+        data |= {"reason": row_updates.EXPIRED, "expires_at": row["expires_at"]}
         words["at"] = local_time(row["expires_at"])
         sentence = _(
             "It was cancelled because it expired: it had not started by %(at)s."

@@ -30,10 +30,10 @@ from django_leasequeue.conf import conf
 from django_leasequeue.dedup import Dedup, check_queue, check_whole
 from django_leasequeue.exceptions import LeaseQueueError
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs import changes, take_over
+from django_leasequeue.jobs import dedup_takeover, row_updates
 from django_leasequeue.jobs.actions import RERUN_FOR, batches
+from django_leasequeue.jobs.dedup_takeover import Answer, Fate
 from django_leasequeue.jobs.selection import Selection
-from django_leasequeue.jobs.take_over import Answer, Fate
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.errors import message_of
@@ -286,7 +286,9 @@ def change(selection: Selection, wanted: Wanted) -> ChangeResult:
         _explain(rows, set(some).difference(*part), done)
         # Each in a transaction of its own, since it may wait for the dedup id.
         for pk in sorted(part.left):
-            match take_over.until_decided(rows, _change_with_id, selection, wanted, pk):
+            match dedup_takeover.until_decided(
+                rows, _change_with_id, selection, wanted, pk
+            ):
                 case Fate.DONE, _:
                     done.changed.add(pk)
                 case Fate.CONFLICT, holder:
@@ -351,7 +353,7 @@ def _change_with_id(
     [(job, new)] = found
     needed = _needed_id(job, new)
     if needed is not None:
-        fate, holder = take_over.take_over(rows, *needed)
+        fate, holder = dedup_takeover.take_over(rows, *needed)
         if fate is not Fate.DONE:
             return fate, holder
     if new:  # else another caller has just changed it alike
@@ -390,13 +392,13 @@ def _write(rows: QuerySet[Job], found: list[tuple[Any, dict[str, Any]]]) -> None
         columns = dict(new)
         if job.pk in with_steps:
             # The steps were recorded with the old arguments.
-            columns |= changes.reset_columns()
+            columns |= row_updates.reset_columns()
         if _gives_up_slot(job, new):
-            columns["blocked"] = changes.without_limit_wait(
+            columns["blocked"] = row_updates.without_limit_wait(
                 new.get("limits", job.limits)
             )
         was = {one.pk: {"was": _before(one, its)} for one, its in group}
-        columns |= changes.events_by_user(changes.CHANGED, job.now, was)
+        columns |= row_updates.events_by_user(row_updates.CHANGED, job.now, was)
         db.with_ids(rows, was, status=Status.PENDING).update(**columns)
     # Other jobs of the key may have waited for these to try first.
     keys = Counter(

@@ -16,8 +16,8 @@ A claim skips a job that is due if
 - its queue is paused (LANES in db/postgresql.py, mysql.py, sqlite.py), or not one of the
   worker's (_claim, by QueueSelection.rank);
 - `blocked` in its row says that it waits for a group, for predecessors, for a slot or for its turn
-  in a line (states.py has the values); jobs/groups.py, jobs/followers.py, concurrency/slots.py
-  and concurrency/lines.py end those waits;
+  in a line (states.py has the values); workflows/groups.py, workflows/followers.py,
+  concurrency/slots.py and concurrency/lines.py end those waits;
 - it has expired (_NOT_EXPIRED in the statements);
 - it is solo and the claim is for others, or the reverse (worker/child/loop.py, SoloPolicy);
 - the claim reaches its limit before it (worker/child/executor.py, Executor.room), or reads no
@@ -56,9 +56,13 @@ from django_leasequeue.concurrency.admission import Admission, MissingSlots
 from django_leasequeue.conf import conf
 from django_leasequeue.fields import read_json
 from django_leasequeue.jobs import expiry
-from django_leasequeue.jobs.changes import log_changes, release_columns, rows_to_release
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.queues import QueueSelection
+from django_leasequeue.jobs.row_updates import (
+    log_changes,
+    release_columns,
+    rows_to_release,
+)
 from django_leasequeue.states import Blocked, Status
 
 if TYPE_CHECKING:

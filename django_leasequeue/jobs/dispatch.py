@@ -32,7 +32,7 @@ from django_leasequeue import clock, db, dedup
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import DedupConflict, DispatchConflict
-from django_leasequeue.jobs import deferred, dependencies, duplicates, expiry
+from django_leasequeue.jobs import deferred, duplicates, expiry
 from django_leasequeue.jobs.insert import (
     insert,
     insert_many,
@@ -45,6 +45,7 @@ from django_leasequeue.loggers import PackageLogger
 from django_leasequeue.signals import job_dispatched
 from django_leasequeue.states import Blocked
 from django_leasequeue.tasks.job_spec import Place, PreparedJob, Series
+from django_leasequeue.workflows import dependencies
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

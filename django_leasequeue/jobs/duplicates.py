@@ -19,7 +19,7 @@ from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import DispatchOutcome, released
 from django_leasequeue.exceptions import DedupConflict, UnknownTask
 from django_leasequeue.fields import UTCDateTimeField
-from django_leasequeue.jobs import changes, deferred, expiry
+from django_leasequeue.jobs import deferred, expiry, row_updates
 from django_leasequeue.jobs.actions import RERUN_FOR
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
@@ -97,12 +97,14 @@ def action_for(wanted: PreparedJob, holder: Job) -> DuplicateAction:
         columns["expires_at"] = wanted.expires_at
         if holder.claims and holder.steps.filter(round=holder.round).exists():
             # The steps were recorded with the old arguments.
-            columns |= changes.reset_columns()
+            columns |= row_updates.reset_columns()
         if asked.postpone:
             columns["run_at"] = wanted.run_at or db.DatabaseNow(wanted.delay)
             if holder.concurrency_key is not None or holder.limits is not None:
                 # It need not wait for a limit before it is due.
-                columns["blocked"] = changes.without_limit_wait(wanted.values["limits"])
+                columns["blocked"] = row_updates.without_limit_wait(
+                    wanted.values["limits"]
+                )
     if holder.status == Status.RUNNING and asked.rerun:
         outcome = DispatchOutcome.RERUN
         columns["rerun"] = True
@@ -149,7 +151,7 @@ def _key_columns(wanted: PreparedJob, holder: Job) -> dict[str, Any]:
     if all(getattr(holder, name) == value for name, value in columns.items()):
         return {}
     # It need not wait for the old limits any more.
-    return {**columns, "blocked": changes.without_limit_wait(columns["limits"])}
+    return {**columns, "blocked": row_updates.without_limit_wait(columns["limits"])}
 
 
 def needs_lock(holder: Job, wanted: PreparedJob, inside: bool) -> bool:

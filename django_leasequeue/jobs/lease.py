@@ -20,14 +20,14 @@ from django_leasequeue.concurrency import concurrency_keys, slots
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs import deferred
 from django_leasequeue.jobs.actions import in_batches
-from django_leasequeue.jobs.changes import (
+from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.row_updates import (
     BY_HAND,
     not_started,
     release_columns,
     requests_of,
     rows_to_release,
 )
-from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.states import Status
 

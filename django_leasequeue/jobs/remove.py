@@ -21,11 +21,11 @@ from django_leasequeue import db
 from django_leasequeue.concurrency import slots
 from django_leasequeue.conf.settings import Rule, no_window_lasts
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs import dependencies, members
 from django_leasequeue.jobs.actions import RERUN_FOR, add, batches
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
+from django_leasequeue.workflows import dependencies, removed_members
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -215,7 +215,7 @@ def _remove(selection: Selection, ids: list[int]) -> RemoveResult:
 
     def keep(locked: list[int]) -> set[int]:
         kept = dependencies.before_removal(rows, locked)
-        members.withdraw(rows, dependencies.table(rows), set(locked) - kept)
+        removed_members.withdraw(rows, dependencies.table(rows), set(locked) - kept)
         return kept
 
     removed = db.remove(rows, ids, free, RERUN_FOR, keep, selection.lock)

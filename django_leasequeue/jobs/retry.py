@@ -23,7 +23,7 @@ from django.db.models import QuerySet
 from django_leasequeue import db, dedup
 from django_leasequeue.exceptions import RetryRefused
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs import changes, dependencies, take_over
+from django_leasequeue.jobs import dedup_takeover, row_updates
 from django_leasequeue.jobs.actions import (
     RERUN_FOR,
     add,
@@ -31,11 +31,12 @@ from django_leasequeue.jobs.actions import (
     batches_in_order,
     in_batches,
 )
-from django_leasequeue.jobs.changes import new_round
+from django_leasequeue.jobs.dedup_takeover import Answer, Fate
 from django_leasequeue.jobs.retry_order import Node, RetryPlan
+from django_leasequeue.jobs.row_updates import new_round
 from django_leasequeue.jobs.selection import Selection
-from django_leasequeue.jobs.take_over import Answer, Fate
 from django_leasequeue.states import FINAL, Status
+from django_leasequeue.workflows import dependencies
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -187,9 +188,9 @@ def _skip(
 def _again(now: datetime) -> dict[str, Any]:
     return {
         **new_round(),
-        **changes.event_by_user(changes.RETRIED, now),
+        **row_updates.event_by_user(row_updates.RETRIED, now),
         # A cancel by release 0.1.0 has left 0 in a limited job, too.
-        "blocked": changes.unblocked(),
+        "blocked": row_updates.unblocked(),
         "finished_at": None,
         "status": Status.PENDING,
     }
@@ -213,7 +214,7 @@ def _retry_alone(
     """Retry a job that needs its dedup id back, unless a predecessor was skipped."""
     rows, done = selection.rows, RetryResult(set(), {}, set(), set(), set())
     change = partial(_retry_with_id, selection=selection, followers=followers)
-    answer = _obstacle_of(pk, plan, skipped) or take_over.until_decided(
+    answer = _obstacle_of(pk, plan, skipped) or dedup_takeover.until_decided(
         rows, change, pk
     )
     if answer[0] is Fate.DONE:
@@ -246,7 +247,7 @@ def _retry_with_id(
     _, queue, own, former, follows, now = locked[0]
     regained: dict[str, Any] = {}
     if own is None and former is not None:
-        fate, holder = take_over.take_over(rows, queue, former)
+        fate, holder = dedup_takeover.take_over(rows, queue, former)
         if fate is not Fate.DONE:
             return fate, holder
         regained = dedup.regained()
@@ -287,7 +288,7 @@ def _run_now(selection: Selection, rows: QuerySet[Job], ids: list[int]) -> RunNo
         found = selection.lock(delayed.values_list("pk", NOW))
         made_due = {pk for pk, _ in found}
         if made_due:
-            event = changes.event_by_user(changes.MADE_DUE, found[0][-1])
+            event = row_updates.event_by_user(row_updates.MADE_DUE, found[0][-1])
             _delayed(rows, made_due).update(run_at=db.DatabaseNow(), **event)
     others = set(ids) - made_due
     statuses = dict(rows.filter(pk__in=others).values_list("pk", "status"))

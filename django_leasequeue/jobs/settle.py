@@ -27,19 +27,19 @@ from django_leasequeue.concurrency import concurrency_keys, slots
 from django_leasequeue.conf.settings import Rule, no_window_lasts
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs import deferred
-from django_leasequeue.jobs.changes import (
+from django_leasequeue.jobs.claimed_job import (
+    ClaimedJob,
+    own_row,
+    read_leases,
+    why_lost,
+)
+from django_leasequeue.jobs.row_updates import (
     PendingRequests,
     columns_of,
     progress_of,
     requests_of,
     results_of,
     run_times_of,
-)
-from django_leasequeue.jobs.claimed_job import (
-    ClaimedJob,
-    own_row,
-    read_leases,
-    why_lost,
 )
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater, Succeeded
 from django_leasequeue.states import FINAL, Status

@@ -24,7 +24,6 @@ from django.db.models import (
 
 from django_leasequeue import db
 from django_leasequeue.exceptions import JobRunAborted
-from django_leasequeue.jobs.changes import NOT_SOLO
 from django_leasequeue.jobs.claimed_job import (
     ClaimedJob,
     check_claim,
@@ -33,6 +32,7 @@ from django_leasequeue.jobs.claimed_job import (
     read_leases,
     why_lost,
 )
+from django_leasequeue.jobs.row_updates import NOT_SOLO
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Step

@@ -18,11 +18,11 @@ from django.db.models.functions import Coalesce, Greatest
 
 from django_leasequeue import clock, db
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs import changes, deferred
+from django_leasequeue.jobs import deferred, row_updates
 from django_leasequeue.jobs.actions import RERUN_FOR, ROWS, batches
-from django_leasequeue.jobs.dependencies import UNFINISHED
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks.job_spec import PreparedJob
+from django_leasequeue.workflows.dependencies import UNFINISHED
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -116,10 +116,12 @@ def _supersede(
                 newer = Greatest(
                     Coalesce("superseded_by", 0), by, output_field=BigIntegerField()
                 )
-                columns = {**changes.NO_RERUN, "superseded_by": newer}
+                columns = {**row_updates.NO_RERUN, "superseded_by": newer}
             else:
-                event = changes.event_by_user(changes.SUPERSEDED, locked[0][-1], job=by)
-                columns = {**changes.cancelled(), **event}
-                changes.log_changes(rows.db, superseded=some)
+                event = row_updates.event_by_user(
+                    row_updates.SUPERSEDED, locked[0][-1], job=by
+                )
+                columns = {**row_updates.cancelled(), **event}
+                row_updates.log_changes(rows.db, superseded=some)
             db.with_ids(rows, some, status=status).update(**columns)
     return {pk for pk, *_ in locked}

@@ -17,7 +17,7 @@ from django_leasequeue import db
 from django_leasequeue.claim_order import earlier_in_lane
 from django_leasequeue.clock import local_time, span
 from django_leasequeue.concurrency import lines, read_limits, slots
-from django_leasequeue.jobs import changes, followers
+from django_leasequeue.jobs import row_updates
 from django_leasequeue.jobs.causes import (
     Cause,
     JobView,
@@ -28,9 +28,10 @@ from django_leasequeue.jobs.causes import (
     last_error,
     read_view,
 )
-from django_leasequeue.jobs.dependencies import REMOVED
 from django_leasequeue.states import FINAL, GROUP_WAITS, Blocked, Status
 from django_leasequeue.tasks import registry
+from django_leasequeue.workflows import followers
+from django_leasequeue.workflows.dependencies import REMOVED
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -77,7 +78,7 @@ def _gone(rows: QuerySet[Job], pk: Any) -> Cause:
 def _outdated_failure(view: JobView) -> list[Cause]:
     """Return what stops a cancelled follower now, if the job to blame has changed since."""
     row = view.row
-    failure = changes.failure_before(row["events"])
+    failure = row_updates.failure_before(row["events"])
     if row["status"] != Status.CANCELLED or failure is None:
         return []
     if followers.lasting_failures(view.rows, {row["id"]: failure}):

@@ -17,12 +17,11 @@ from django_leasequeue.clock import local_time, span
 from django_leasequeue.dedup import expired
 from django_leasequeue.fields import NOW, BrokenJSON
 from django_leasequeue.history import Event
-from django_leasequeue.jobs import dependencies, groups
 from django_leasequeue.jobs.actions import batches
 from django_leasequeue.jobs.causes import Kind, in_short, last_error
 from django_leasequeue.jobs.search import Search, State, state_of
 from django_leasequeue.management.arguments import a_limit, a_queue, a_span, a_text
-from django_leasequeue.management.job_choice import (
+from django_leasequeue.management.job_selection import (
     Console,
     add_common,
     add_filters,
@@ -43,6 +42,7 @@ from django_leasequeue.monitoring.trends import failures_between
 from django_leasequeue.states import FINAL, Blocked, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.log import plural
+from django_leasequeue.workflows import dependencies, groups
 
 # --- jobs list
 

@@ -27,8 +27,8 @@ from django_leasequeue.fields import (
 )
 from django_leasequeue.history import Event
 from django_leasequeue.jobs.causes import Cause
-from django_leasequeue.jobs.changes import LONGEST_STEP
 from django_leasequeue.jobs.identity import identity_of, same_job
+from django_leasequeue.jobs.row_updates import LONGEST_STEP
 from django_leasequeue.jobs.wait import result_of, timeout_error, wait_for
 from django_leasequeue.managers import JobManager, JobQuerySet, alters_data
 from django_leasequeue.states import FINAL, GROUP_WAITS, Blocked, Status
@@ -143,7 +143,7 @@ class Job(models.Model):
     dispatched_by = models.CharField(
         _("dispatched by"), max_length=LONGEST_ORIGIN, null=True
     )
-    # What happened to it by hand or by accident, see jobs/changes.py; null as long as nothing did.
+    # What happened to it by hand or by accident, see jobs/row_updates.py; null until then.
     events = models.TextField(_("events"), null=True)
     # All limits of a job that has a rate or several concurrency keys: see concurrency.Limit.
     limits = JSONTextField(_("limits"), null=True)

@@ -13,8 +13,6 @@ from django.utils.translation import gettext_lazy as _
 from django_leasequeue import db
 from django_leasequeue.dedup import check_text
 from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeField
-from django_leasequeue.jobs import schedule_changes, scheduled
-from django_leasequeue.jobs.schedule_changes import ADMIN, CODE
 from django_leasequeue.loggers import PackageLogger
 from django_leasequeue.managers import (
     Dispatch,
@@ -24,12 +22,11 @@ from django_leasequeue.managers import (
     queryset_only,
 )
 from django_leasequeue.models.job import Job
-from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.cron import CRON, EVERY, Ticks
-from django_leasequeue.tasks.cron import make_ticks as _make_ticks
-from django_leasequeue.tasks.job_spec import TaskLike
-from django_leasequeue.tasks.options import LONGEST_NAME
-from django_leasequeue.tasks.recurrence import (
+from django_leasequeue.schedules import editing, firing
+from django_leasequeue.schedules.cron import CRON, EVERY, Ticks
+from django_leasequeue.schedules.cron import make_ticks as _make_ticks
+from django_leasequeue.schedules.editing import ADMIN, CODE
+from django_leasequeue.schedules.recurrence import (
     ALL,
     ALLOW,
     CAP,
@@ -40,7 +37,10 @@ from django_leasequeue.tasks.recurrence import (
     SKIP,
     Recurrence,
 )
-from django_leasequeue.tasks.schedule_warnings import schedule_warnings
+from django_leasequeue.schedules.warnings import schedule_warnings
+from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.job_spec import TaskLike
+from django_leasequeue.tasks.options import LONGEST_NAME
 
 logger = PackageLogger("django_leasequeue.jobs")
 
@@ -111,11 +111,11 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
         if kwargs is not None:
             options["kwargs"] = kwargs
         columns = replace(when, **options).columns(registry.name_of(task))
-        scheduled.check(Schedule(name=name, **columns), rows.db)
+        firing.check(Schedule(name=name, **columns), rows.db)
         if name in _declared_here():
             raise _declared_error(name)
         with db.saying_what_to_migrate(rows):
-            return schedule_changes.put(rows, name, columns, _refuse_declared)
+            return editing.put(rows, name, columns, _refuse_declared)
 
     @alters_data
     async def aput(
@@ -150,7 +150,7 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
                 "Say which schedules to remove: remove(name) or filter(...).remove()."
             )
         rows, ids = (self.filter(name__in=names) if names else self)._chosen()
-        return schedule_changes.remove(rows, ids, _refuse_declared)
+        return editing.remove(rows, ids, _refuse_declared)
 
     @alters_data
     async def aremove(self, *names: str) -> int:
@@ -165,7 +165,7 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
         are created for them later.
         """
         rows, ids = self._chosen()
-        return schedule_changes.pause(rows, ids, by)
+        return editing.pause(rows, ids, by)
 
     @queryset_only
     async def apause(self, *, by: str = "") -> int:
@@ -179,7 +179,7 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
         Commits in batches of at most 500, unless the caller has a transaction open.
         """
         rows, ids = self._chosen()
-        return schedule_changes.resume(rows, ids)
+        return editing.resume(rows, ids)
 
     @queryset_only
     async def aresume(self) -> int:
@@ -206,7 +206,7 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
         jobs: models.QuerySet[Job] = models.QuerySet(Job, using=rows.db)
         for task in db.with_ids(rows, ids).values_list("task", flat=True):
             registry.resolve(task)
-        done = scheduled.run_now(rows, ids, jobs, by, args, kwargs)
+        done = firing.run_now(rows, ids, jobs, by, args, kwargs)
         return [Dispatch(*pair) for pair in done]
 
     @queryset_only
@@ -284,7 +284,7 @@ class Schedule(models.Model):
     origin = ExactCharField(_("origin"), max_length=8, default=ADMIN)
     # For a schedule of the code: a digest of what is declared; those of earlier declarations, the
     # newest last; and when a worker last confirmed that its code declares it: see confirmed().
-    # `former` also has the task's former names: see jobs/schedule_renames.py.
+    # `former` also has the task's former names: see schedules/renames.py.
     digest = ExactCharField(_("digest"), max_length=64, default="", blank=True)
     former = JSONTextField(_("former digests"), default=list, blank=True)
     seen_at = UTCDateTimeField(_("seen at"), null=True)

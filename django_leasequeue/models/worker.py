@@ -62,7 +62,7 @@ class Tally(models.Model):
 
 
 class RunCount(models.Model):
-    """Outcomes, wait times and run times by queue and task: see monitoring/runs.py."""
+    """Outcomes, wait times and run times by queue and task: see monitoring/run_counts.py."""
 
     key = ExactCharField(max_length=36, primary_key=True, default=uuid4)
     # "draft", then "report", for what one worker adds; for sums "total", "hour" or "day".

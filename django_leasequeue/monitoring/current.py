@@ -16,12 +16,12 @@ from django_leasequeue import db
 from django_leasequeue.claim_order import CLAIM_ORDER, LANE_ORDER
 from django_leasequeue.dedup import as_names
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs import scheduled
 from django_leasequeue.jobs.queues import accepts
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.models.job import GroupWait
 from django_leasequeue.models.worker import LIVE_FOR, worker_state
 from django_leasequeue.monitoring.trends import AsDict, Failures, look_at_failures
+from django_leasequeue.schedules import firing
 from django_leasequeue.states import GROUP_WAITS, Blocked, Status
 
 # Queues with waiting jobs that are counted.
@@ -524,7 +524,7 @@ def schedules(using: str) -> tuple[list[ScheduleFigures], int]:
     unless some are left out.
     """
     rows: QuerySet[Schedule] = QuerySet(Schedule, using=using)
-    narrow = scheduled.read(rows.defer("args", "kwargs", "options", "former"))
+    narrow = firing.read(rows.defer("args", "kwargs", "options", "former"))
     # Any order would make the database sort the whole table.
     read = list(narrow.order_by()[: MOST_SCHEDULES + 1])
     left_out = 0

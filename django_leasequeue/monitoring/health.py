@@ -14,7 +14,6 @@ from django.utils.translation import ngettext
 from django_leasequeue import db
 from django_leasequeue.clock import seconds, span
 from django_leasequeue.dedup import as_names, check_flag, check_queue
-from django_leasequeue.jobs import scheduled
 from django_leasequeue.models import Schedule
 from django_leasequeue.monitoring.current import (
     Figures,
@@ -34,6 +33,7 @@ from django_leasequeue.monitoring.trends import (
     history,
     last_failures,
 )
+from django_leasequeue.schedules import firing
 
 # Problems of one kind that are told one by one.
 MOST_TOLD = 100
@@ -239,7 +239,7 @@ def _late(found: Figures, limits: Limits) -> Iterator[Problem]:
     rows = Schedule.objects.using(found.database)
     overdue = rows.filter(next_tick__lt=db.DatabaseNow(-most)).order_by("next_tick")
     columns = ("name", "problem", "next_tick", "read_at")
-    first = list(scheduled.read(overdue).values_list(*columns)[:MOST_TOLD])
+    first = list(firing.read(overdue).values_list(*columns)[:MOST_TOLD])
     for name, problem, tick, now in first:
         late = (now - tick).total_seconds()
         sentence = _(

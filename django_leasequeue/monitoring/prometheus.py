@@ -16,7 +16,7 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from django_leasequeue import db
-from django_leasequeue.monitoring import current, runs
+from django_leasequeue.monitoring import current, run_counts
 from django_leasequeue.outcomes import NAMES
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -44,7 +44,7 @@ class _QueueCollector(Collector):
         self._using = using
 
     def collect(self) -> Iterator[Metric]:
-        totals = runs.totals(self._using)
+        totals = run_counts.totals(self._using)
         workers, more = current.look_at_workers(self._using, current.MOST_WORKERS)
         live = [worker for worker in workers if worker.is_live]
         yield from _queues(self._using, live, {queue for queue, _ in totals})
@@ -77,7 +77,7 @@ def _queues(
     values = {queue.name: queue.as_dict() for queue in looked.queues}
     # If some queues were left out, a missing one need not be empty.
     if not looked.more:
-        for queue in known - {runs.OTHER} - values.keys():
+        for queue in known - {run_counts.OTHER} - values.keys():
             values[queue] = {"workers": current.count_workers(live, queue)}
     for field, (name, text) in _OF_QUEUE.items():
         family = GaugeMetricFamily(f"leasequeue_{name}", text, labels=["queue"])
@@ -91,9 +91,9 @@ def _queues(
     )
 
 
-def _runs(totals: runs.Counts) -> Iterator[Metric]:
+def _runs(totals: run_counts.Counts) -> Iterator[Metric]:
     labels = ["queue", "task"]
-    bounds = [*(str(float(bound)) for bound in runs.BOUNDS), "+Inf"]
+    bounds = [*(str(float(bound)) for bound in run_counts.BOUNDS), "+Inf"]
     outcomes = CounterMetricFamily(
         "leasequeue_runs", "Runs that have ended.", labels=[*labels, "outcome"]
     )

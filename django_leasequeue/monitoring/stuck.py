@@ -18,10 +18,10 @@ from django_leasequeue import db
 from django_leasequeue.claim_order import CLAIM_ORDER
 from django_leasequeue.concurrency import Limit, limits_of, lines, slots
 from django_leasequeue.concurrency.window import Window, to_micros
-from django_leasequeue.jobs import dependencies
-from django_leasequeue.jobs.dependencies import UNFINISHED
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.states import GROUP_WAITS, Blocked, Status
+from django_leasequeue.workflows import dependencies
+from django_leasequeue.workflows.dependencies import UNFINISHED
 
 # Rows that one query reads of an index, and such queries for each index.
 PAGE_SIZE, MAX_PAGES = 250, 4

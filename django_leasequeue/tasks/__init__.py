@@ -1,5 +1,1 @@
-"""Tasks: the decorator, its options, their arguments, and when they run by themselves."""
-
-from django_leasequeue.tasks.decorator import Task, task
-
-__all__ = ["Task", "task"]
+"""Tasks: the decorator, its options and their arguments."""

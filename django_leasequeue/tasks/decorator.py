@@ -20,11 +20,11 @@ from typing import (
 from asgiref.sync import markcoroutinefunction
 from django.apps import apps
 
-from django_leasequeue.imports import here
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import NO_OPTIONS, OPTIONS, JobSpec
 from django_leasequeue.tasks.keywords import TaskKeywords, UsingKeywords
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.user_code import here
 
 if TYPE_CHECKING:
     from django_leasequeue.managers import Dispatch, JobQuerySet

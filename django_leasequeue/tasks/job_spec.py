@@ -145,7 +145,7 @@ class PreparedJob:
     made_by: dict[str, Any] | None = None
     # The group whose jobs have to end first.
     after_group: str | None = None
-    # What has to succeed first; set by tasks/after.py.
+    # What has to succeed first; set by workflows/after.py.
     follows: Follows | None = None
     # Whether it cancels older pending jobs of its concurrency key.
     supersedes: bool = False

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from asgiref.sync import iscoroutinefunction
 
-from django_leasequeue import imports
+from django_leasequeue import user_code
 from django_leasequeue.backoff import problem_with
 from django_leasequeue.clock import INHERIT, Expires, Timeout, check_time_limit
 from django_leasequeue.concurrency import (
@@ -38,10 +38,10 @@ from django_leasequeue.dedup import (
     check_whole,
 )
 from django_leasequeue.hooks import CALLBACKS, Callback, check_callback
-from django_leasequeue.imports import Place
 from django_leasequeue.outcomes import Outcome
-from django_leasequeue.tasks.recurrence import Recurrence
+from django_leasequeue.schedules.recurrence import Recurrence
 from django_leasequeue.tasks.redaction import Redact, Redaction, as_redact
+from django_leasequeue.user_code import Place
 
 if TYPE_CHECKING:
     from django_leasequeue.jobs.claimed_job import ClaimedJob
@@ -227,7 +227,7 @@ class TaskOptions:
     @cached_property
     def signature(self) -> inspect.Signature:
         """The parameters that a dispatch has to match: the function's, without the context."""
-        signature = imports.read(self.func)
+        signature = user_code.read(self.func)
         if not self.takes_context:
             return signature
         parameters = list(signature.parameters.values())
@@ -240,7 +240,7 @@ class TaskOptions:
     @cached_property
     def positional(self) -> list[str]:
         """The names of the parameters that can be given by position, in order."""
-        return imports.positional(self.signature)
+        return user_code.positional(self.signature)
 
     @cached_property
     def _enough(self) -> range:
@@ -268,7 +268,7 @@ class TaskOptions:
         try:
             self.signature.bind(*args, **kwargs)
         except TypeError as error:
-            parameters = imports.shown(self.signature)
+            parameters = user_code.shown(self.signature)
             raise TypeError(
                 f"Arguments don't fit {self.name}{parameters}: {error}."
             ) from None

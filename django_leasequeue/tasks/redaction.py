@@ -10,7 +10,7 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
-from django_leasequeue import imports
+from django_leasequeue import user_code
 from django_leasequeue.fields import read_json
 
 # Shown instead of a hidden value.
@@ -60,7 +60,7 @@ def as_redact(task: str, value: Any, signature: inspect.Signature) -> Redact | N
 
 def _check_call(task: str, function: Callable[..., Any]) -> None:
     try:
-        imports.read(function).bind("name", None)
+        user_code.read(function).bind("name", None)
     except ValueError:
         pass  # some functions that are written in C have no signature
     except TypeError as error:
@@ -85,7 +85,7 @@ class Redaction:
     ) -> None:
         self._redact = redact
         parameters = list(signature.parameters.values()) if signature else []
-        self._positional = imports.positional(signature) if signature else []
+        self._positional = user_code.positional(signature) if signature else []
         self._named = {one.kind: one.name for one in parameters}
 
     def shown(self, values: Mapping[str, Any]) -> dict[str, Any]:

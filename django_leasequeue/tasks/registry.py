@@ -17,14 +17,14 @@ from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import module_has_submodule
 
-from django_leasequeue import imports
+from django_leasequeue import user_code
 from django_leasequeue.conf import conf
 from django_leasequeue.conf.settings import Rules
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
-from django_leasequeue.imports import without_exit
+from django_leasequeue.schedules.recurrence import Recurrence
 from django_leasequeue.tasks.options import TaskOptions
-from django_leasequeue.tasks.recurrence import Recurrence
 from django_leasequeue.tasks.redaction import CLOSED, Redaction
+from django_leasequeue.user_code import without_exit
 
 # Functions that are called with each imported module of tasks, and may register more of them.
 module_hooks: list[Callable[[ModuleType], None]] = []
@@ -61,7 +61,7 @@ def register(options: TaskOptions) -> None:
                 )
     for name in (options.name, *options.aliases):
         _tasks[name] = options
-    if imports.in_setup():
+    if user_code.in_setup():
         known_from_setup.add(module_of(options))
 
 

@@ -25,7 +25,7 @@ from django_leasequeue.clock import Duration, now, seconds
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.dedup import check_flag
 from django_leasequeue.exceptions import JobFailed, UnknownTask
-from django_leasequeue.jobs import expiry, scheduled
+from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.claimed_job import ClaimedJob, own_row
 from django_leasequeue.jobs.queues import (
     QueueSelection,
@@ -36,7 +36,8 @@ from django_leasequeue.jobs.settle import SettleResult
 from django_leasequeue.jobs.wait import result_of
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import Outcome
-from django_leasequeue.schedules import declare
+from django_leasequeue.schedules import firing
+from django_leasequeue.schedules.declarations import declare
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import faults
@@ -357,11 +358,11 @@ class Ticks:
     def fire(self) -> float | None:
         """Make the jobs that are due; return the seconds until the next tick, None without."""
         ticking = self._rows.filter(next_tick__isnull=False).order_by("next_tick", "pk")
-        while (first := scheduled.read(ticking).first()) is not None:
+        while (first := firing.read(ticking).first()) is not None:
             wait: float = (first.next_tick - first.read_at).total_seconds()
             if wait > 0:
                 return wait
-            scheduled.make_due_jobs(self._rows, self._jobs, first.pk)
+            firing.make_due_jobs(self._rows, self._jobs, first.pk)
         return None
 
 

@@ -13,14 +13,14 @@ from django.db.models import QuerySet
 
 from django_leasequeue.exceptions import JobCancelled, JobRunAborted, NoResult, Snooze
 from django_leasequeue.jobs.claimed_job import ClaimedJob, check_claim
-from django_leasequeue.jobs.predecessors import Predecessor, predecessors
 from django_leasequeue.outcomes import Outcome
 from django_leasequeue.tasks import errors, serialization
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.log import redactor
-from django_leasequeue.worker.run import own_lease
+from django_leasequeue.worker.run import transaction_renewal
 from django_leasequeue.worker.run.steps import Steps
 from django_leasequeue.worker.run.timeout import NO_TIME_LIMIT, RunTimeLimit
+from django_leasequeue.workflows.predecessors import Predecessor, predecessors
 
 if TYPE_CHECKING:
     DjangoContext = object
@@ -183,7 +183,7 @@ class JobContext(DjangoContext):
         # Computed here, too: after a suspend, or while another thread holds the interpreter, the
         # task's thread may run before the one that hears from the supervisor.
         is_held = self.told_why is not None or self._job.is_held
-        if not is_held and not own_lease.may_last(self._job, self):
+        if not is_held and not transaction_renewal.may_last(self._job, self):
             self.lose("it could not be renewed in time")
         return self.told_why
 

@@ -31,7 +31,7 @@ from django_leasequeue import clock, db
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.queues import QueueSelection, shortest_lease
 from django_leasequeue.models import Job
-from django_leasequeue.worker import progress
+from django_leasequeue.worker import liveness
 from django_leasequeue.worker.log import logger, plural
 from django_leasequeue.worker.run.connections import distrust_idle
 
@@ -310,7 +310,7 @@ class EssentialRetry(DatabaseRetry):
                 self._failing_seconds += min(now - self._failed_at, _LONGEST_PAUSE)
             self._failed_at = now
             if conf.stall_timeout and self._failing_seconds >= conf.stall_timeout:
-                progress.set_failing(True)
+                liveness.set_failing(True)
         return super().failed(error)
 
     def worked(self) -> None:
@@ -320,7 +320,7 @@ class EssentialRetry(DatabaseRetry):
     def _reset(self) -> None:
         if self._failed_at is not None:
             self._failing_seconds, self._failed_at = 0.0, None
-            progress.set_failing(False)
+            liveness.set_failing(False)
 
 
 def _can_open_file() -> bool:

@@ -39,11 +39,11 @@ from django_leasequeue.worker.child.loop import Loop
 from django_leasequeue.worker.child.runs import HeldRuns
 from django_leasequeue.worker.database import IN_TRANSACTION, TimeLimit
 from django_leasequeue.worker.drain import DrainProgress
+from django_leasequeue.worker.liveness import all_watched
 from django_leasequeue.worker.log import RELEASED, logger
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.progress import all_watched
 from django_leasequeue.worker.run import middleware
-from django_leasequeue.worker.supervisor.keeper import (
+from django_leasequeue.worker.supervisor.lease_keeper import (
     Heartbeat,
     LeaseKeeper,
     worker_name,

@@ -28,8 +28,8 @@ from uuid import UUID
 from django_leasequeue import clock
 from django_leasequeue.jobs.claimed_job import ClaimedJob, terms_of
 from django_leasequeue.tasks.options import TaskOptions
-from django_leasequeue.worker.progress import Paused
-from django_leasequeue.worker.run.outcome import wait_after_timeout
+from django_leasequeue.worker.liveness import Paused
+from django_leasequeue.worker.run.outcome_rules import wait_after_timeout
 
 # --- Shared memory
 

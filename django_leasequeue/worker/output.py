@@ -32,7 +32,7 @@ from django_leasequeue import clock, loggers
 from django_leasequeue.loggers import LogLine
 from django_leasequeue.worker.call_queue import MAX_CALLS, CallQueue
 from django_leasequeue.worker.log import FORMATTER, logger, make_safe, plural, try_write
-from django_leasequeue.worker.run import own_lease
+from django_leasequeue.worker.run import transaction_renewal
 
 # Seconds after which a handler or exporter counts as hung. Sending a mail can take several.
 HUNG_SECONDS = 10.0
@@ -196,7 +196,7 @@ class _Output:
 
 def _set_overrides() -> None:
     # A connection that a handler opens is not the connection of the job that logged.
-    own_lease.enter(None)
+    transaction_renewal.enter(None)
     # The cache clients in a job's context aren't thread-safe.
     for alias in caches:
         client: Any = SimpleLazyObject(partial(caches.create_connection, alias))

@@ -17,8 +17,8 @@ from typing import Any, NoReturn
 from django_leasequeue import clock, loggers
 from django_leasequeue.conf import conf
 from django_leasequeue.worker import output
+from django_leasequeue.worker.liveness import Paused
 from django_leasequeue.worker.log import logger
-from django_leasequeue.worker.progress import Paused
 
 # --- Kinds of threads
 

@@ -18,7 +18,7 @@ from django_leasequeue import monitoring
 from django_leasequeue.admin import JobAdmin, dashboard
 from django_leasequeue.db import DatabaseNow, database_now
 from django_leasequeue.models import Job, Queue, RunCount, Schedule, Tally
-from django_leasequeue.monitoring import current, runs
+from django_leasequeue.monitoring import current, run_counts
 from django_leasequeue.monitoring.trends import whole_minute
 from django_leasequeue.states import Blocked
 from django_leasequeue.views import MetricsView
@@ -229,12 +229,12 @@ def test_failures(admin_client):
 
 def test_wait_and_run_times(admin_client):
     """The task that ran longest comes first. It has not run in the last hour."""
-    slow, quick = runs.RunStats(), runs.RunStats()
+    slow, quick = run_counts.RunStats(), run_counts.RunStats()
     slow.add("succeeded", 2, 200)
     quick.add("succeeded", 20, 0.04)
-    runs.Report("default", {("default", "slow"): slow}).send()
+    run_counts.Report("default", {("default", "slow"): slow}).send()
     RunCount.objects.update(start=DatabaseNow(-9000))
-    runs.Report("default", {("default", "quick"): quick}).send()
+    run_counts.Report("default", {("default", "quick"): quick}).send()
     assert rows(page(admin_client, DASHBOARD), "times") == [
         "slow - / - - / - 1.8 s / 2.4 s 3 minutes / 5 minutes",
         "quick 20 s / 29 s 62 ms / 96 ms 20 s / 29 s 62 ms / 96 ms",

@@ -8,7 +8,7 @@ from django.urls import reverse
 
 from django_leasequeue import Group
 from django_leasequeue.admin import job_page
-from django_leasequeue.jobs import groups
+from django_leasequeue.workflows import groups
 from tests.support.factories import JobFactory
 from tests.tasks import add
 

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from django_leasequeue import cron, every
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Queue, Schedule, Step, Tally, Worker
-from django_leasequeue.monitoring import runs
+from django_leasequeue.monitoring import run_counts
 from django_leasequeue.states import Status
 
 MAIL, STOCK, REPORT, COUNT, MONTH = (
@@ -98,10 +98,10 @@ def _tally(rng):
     Tally.objects.bulk_create(tallies)
     counts = {}
     for task, usual in ((REPORT, 12), (COUNT, 0.08)):
-        stats = counts["default", task] = runs.RunStats()
+        stats = counts["default", task] = run_counts.RunStats()
         for n in range(1, 20):
             stats.add("succeeded", n / 10, usual * n / 10)
-    runs.Report("default", counts).send()
+    run_counts.Report("default", counts).send()
 
 
 def _schedule(task, rule, **values):

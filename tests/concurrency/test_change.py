@@ -5,8 +5,8 @@ from django.db import connection, transaction
 
 from django_leasequeue import Dedup
 from django_leasequeue.jobs import change as change_module
+from django_leasequeue.jobs import dedup_takeover, duplicates
 from django_leasequeue.jobs import dispatch as dispatch_module
-from django_leasequeue.jobs import duplicates, take_over
 from django_leasequeue.models import Job
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
@@ -119,7 +119,7 @@ def test_a_dispatch_that_has_not_committed_is_waited_for(end):
 @has_row_locks
 def test_a_dispatch_that_does_not_commit(monkeypatch):
     """Its job is told as busy, and the others move."""
-    for module in (change_module, take_over):
+    for module in (change_module, dedup_takeover):
         monkeypatch.setattr(module, "RERUN_FOR", 0.2)
     job, other = dispatch("default").job, JobFactory()
     options = {"innodb_lock_wait_timeout": 1} if connection.vendor == "mysql" else {}

@@ -7,11 +7,11 @@ from django.db import connection
 
 from django_leasequeue import Group, chain, db
 from django_leasequeue.exceptions import JobGone
-from django_leasequeue.jobs import dependencies, followers, groups
 from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.states import Blocked
+from django_leasequeue.workflows import dependencies, followers, groups
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread, paused, together
 from tests.support.job_rows import claim, ids, locked, row, settle_through

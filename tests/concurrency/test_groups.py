@@ -2,9 +2,9 @@
 
 from django.db import transaction
 
-from django_leasequeue.jobs import groups
 from django_leasequeue.models import GroupWait, Job
 from django_leasequeue.outcomes import Failed, Succeeded
+from django_leasequeue.workflows import groups
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread, paused, run_together, together
 from tests.support.job_rows import claim, ids, row

@@ -5,8 +5,8 @@ from django.db import connection, transaction
 
 from django_leasequeue import db, dedup
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.jobs import dedup_takeover
 from django_leasequeue.jobs import retry as retry_module
-from django_leasequeue.jobs import take_over
 from django_leasequeue.jobs.retry import _retry
 from django_leasequeue.models import Job
 from tests.support.callers import caller
@@ -171,7 +171,7 @@ def test_a_dispatch_between_the_look_for_the_holder_and_the_write():
     """The unique constraint decides, and the next pass finds the winner."""
     job = lost()
     with (
-        paused(take_over, "take_over", after=True) as pause,
+        paused(dedup_takeover, "take_over", after=True) as pause,
         in_thread(lambda: retry(job)) as person,
     ):
         pause.wait()
@@ -201,7 +201,7 @@ def test_a_dispatch_that_has_not_committed_is_waited_for(end):
 
 @has_row_locks
 def test_a_dispatch_that_does_not_commit(monkeypatch):
-    monkeypatch.setattr(take_over, "RERUN_FOR", 0.2)
+    monkeypatch.setattr(dedup_takeover, "RERUN_FOR", 0.2)
     job, other = lost(), JobFactory(failed=True)
     options = {"innodb_lock_wait_timeout": 1} if connection.vendor == "mysql" else {}
     with caller() as rival, caller(**options) as person:
@@ -300,7 +300,7 @@ def test_passing_trouble_runs_again(match):
 
 
 def test_a_wait_that_ends_is_told(monkeypatch):
-    monkeypatch.setattr(take_over, "RERUN_FOR", 0.0)
+    monkeypatch.setattr(dedup_takeover, "RERUN_FOR", 0.0)
     if connection.vendor == "sqlite":
         pytest.skip("no lock waits")
     job = lost()

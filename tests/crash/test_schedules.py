@@ -35,7 +35,7 @@ import os, signal, django
 django.setup()
 import tests.tasks
 from django_leasequeue import db
-from django_leasequeue.worker.child.scheduler import Scheduler
+from django_leasequeue.schedules.scheduler import Scheduler
 db.update_each = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
 Scheduler("default")._look()
 """

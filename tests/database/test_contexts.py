@@ -8,9 +8,9 @@ from django.urls import get_urlconf, set_urlconf
 from django.utils import timezone, translation
 
 from django_leasequeue import every
+from django_leasequeue.schedules.scheduler import Scheduler
 from django_leasequeue.signals import before_schedule, job_started
 from django_leasequeue.testing import run_jobs
-from django_leasequeue.worker.child.scheduler import Scheduler
 from tests.support.executor import Working
 from tests.support.job_rows import temporary_task
 from tests.support.scheduling import LONG, a_schedule

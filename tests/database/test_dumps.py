@@ -20,7 +20,7 @@ from django_leasequeue.models import (
 )
 from django_leasequeue.models.job import Expiry
 from django_leasequeue.models.schedule import Declaration
-from django_leasequeue.monitoring import runs
+from django_leasequeue.monitoring import run_counts
 from tests.support.factories import JobFactory, make_worker
 from tests.support.scheduling import a_schedule
 
@@ -52,7 +52,7 @@ def make_rows():
     Tally.objects.create(minute=now)
     Queue.objects.pause("mail", by="ann")
     make_worker()
-    runs.Report("default", {("q", "t"): runs.RunStats()}).send()
+    run_counts.Report("default", {("q", "t"): run_counts.RunStats()}).send()
     a_schedule()
 
 

@@ -7,11 +7,11 @@ from django.db import connection, transaction
 
 from django_leasequeue import JobSpec
 from django_leasequeue.db import timestamps
-from django_leasequeue.jobs import groups
-from django_leasequeue.jobs.groups import GroupCheck, GroupState
 from django_leasequeue.models import GroupWait, Job
 from django_leasequeue.outcomes import Failed, RetryLater, Succeeded
 from django_leasequeue.states import Blocked
+from django_leasequeue.workflows import groups
+from django_leasequeue.workflows.groups import GroupCheck, GroupState
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, ids, locked, row, statements
 from tests.support.token_guard import guarded

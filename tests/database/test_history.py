@@ -13,7 +13,7 @@ from django_leasequeue.backoff import Fixed
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobFailed
 from django_leasequeue.history import Kind
-from django_leasequeue.jobs import changes
+from django_leasequeue.jobs import row_updates
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import RetryLater, Snoozed, Succeeded
 from django_leasequeue.testing import run_jobs
@@ -203,13 +203,13 @@ def test_a_lease_that_is_renewed():
 @pytest.mark.parametrize(
     ("why", "words"),
     [
-        (changes.WORKER_STOPS, f"Given back by {WORKER}, which was stopped."),
+        (row_updates.WORKER_STOPS, f"Given back by {WORKER}, which was stopped."),
         (
-            changes.NEIGHBOUR_TIMEOUT,
+            row_updates.NEIGHBOUR_TIMEOUT,
             f"Given back: {WORKER} was killed because another of",
         ),
         (
-            changes.LEASE_LOST,
+            row_updates.LEASE_LOST,
             f"Given back by {WORKER}, which could no longer be sure of",
         ),
         ("of a later release", "Given back."),

@@ -17,7 +17,7 @@ from django_leasequeue import every, history
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs import why
 from django_leasequeue.jobs.causes import Kind
-from django_leasequeue.management import job_changes, job_reports
+from django_leasequeue.management import job_actions, job_reports
 from django_leasequeue.management.commands import checkjobs
 from django_leasequeue.management.commands.jobs import VERBS
 from django_leasequeue.models import Job, Schedule
@@ -69,7 +69,7 @@ def test_each_command_runs(capsys):
 
 def test_verbs_and_their_limits():
     assert sorted(listed(COMMANDS, "jobs")) == sorted(VERBS)
-    assert f"{job_changes.MOST:,} jobs a call" in CLI.replace("\n", " ")
+    assert f"{job_actions.MOST:,} jobs a call" in CLI.replace("\n", " ")
     parser = ArgumentParser()
     job_reports.add_list_arguments(parser)
     assert f"`--limit` ({parser.get_default('limit')})" in CLI

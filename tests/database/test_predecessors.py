@@ -7,11 +7,11 @@ from django.db.models import TextField, Value
 
 from django_leasequeue import Group
 from django_leasequeue.exceptions import ResultNotStored
-from django_leasequeue.jobs import changes
-from django_leasequeue.jobs.predecessors import predecessors
+from django_leasequeue.jobs import row_updates
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.testing import run_jobs, simulate_crash
+from django_leasequeue.workflows.predecessors import predecessors
 from tests.support.job_rows import claim, row, temporary_task
 from tests.tasks import add
 
@@ -63,7 +63,7 @@ def test_the_cause_is_stored_without_redacted_arguments():
     with returning({"hunter2": Decimal(1)}, redact=["secret"]) as task:
         job, _ = task.dispatch("hunter2")
         run_jobs()
-    [event] = changes.read(row(job)["events"])
+    [event] = row_updates.read(row(job)["events"])
     assert (event["kind"], event["round"]) == ("result_not_stored", 1)
     assert "Decimal" in event["reason"]
     assert "hunter2" not in event["reason"]

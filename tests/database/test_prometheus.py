@@ -12,7 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Schedule
-from django_leasequeue.monitoring import runs
+from django_leasequeue.monitoring import run_counts
 from django_leasequeue.views import MetricsView
 from tests.support import documents
 from tests.support.databases.server_programs import promtool
@@ -41,10 +41,10 @@ def text():
     make_worker()
     a_schedule()
     Schedule.objects.update(next_tick=DatabaseNow(-600))
-    stats = runs.RunStats()
+    stats = run_counts.RunStats()
     stats.add("succeeded", 3, 0.25)
     stats.add("retried", 3, 2)
-    runs.Report("default", {("empty", 'a"b'): stats}).send()
+    run_counts.Report("default", {("empty", 'a"b'): stats}).send()
     return scrape().content.decode()
 
 

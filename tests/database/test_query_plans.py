@@ -14,11 +14,12 @@ from django_leasequeue import Concurrency, Group, Rate, db
 from django_leasequeue.checks import tables
 from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import Dedup
-from django_leasequeue.jobs import dependencies, remove, wait, why
-from django_leasequeue.jobs.groups import GroupState
+from django_leasequeue.jobs import remove, wait, why
 from django_leasequeue.models import Dependency, Job, Queue, Slots, Worker
 from django_leasequeue.monitoring import current, figures, overview, stuck
 from django_leasequeue.outcomes import Failed, Succeeded
+from django_leasequeue.workflows import dependencies
+from django_leasequeue.workflows.groups import GroupState
 from tests.support.databases.scratch_database import scratch_database
 from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import claim

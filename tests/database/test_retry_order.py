@@ -9,10 +9,11 @@ from django.db import transaction
 
 from django_leasequeue import Group, chain
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import actions, dependencies, followers
+from django_leasequeue.jobs import actions
 from django_leasequeue.models import Job
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import run_jobs
+from django_leasequeue.workflows import dependencies, followers
 from tests.support.job_rows import row
 from tests.tasks import add, fail
 

@@ -28,10 +28,10 @@ from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import database, in_process
-from django_leasequeue.worker.child import background
+from django_leasequeue.worker.child import maintenance
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
-from django_leasequeue.worker.supervisor import children, lease_table
+from django_leasequeue.worker.supervisor import child_process, lease_table
 from django_leasequeue.worker.threads import Level
 from tests import tasks
 from tests.models import Effect
@@ -147,7 +147,7 @@ def test_each_exclude_counts_and_a_misspelt_one_is_logged(drain_here, caplog):
 
 
 def test_where_no_memory_is_told_there_is_no_limit_of_it(monkeypatch):
-    monkeypatch.setattr(children, "tells_memory", lambda: False)
+    monkeypatch.setattr(child_process, "tells_memory", lambda: False)
     with pytest.raises(CommandError, match="needs /proc"):
         call_command("runjobs", "--max-memory=100")
 
@@ -626,7 +626,7 @@ def test_in_process_a_lost_lease_is_told_to_the_task(announcement, monkeypatch):
 
 def test_102_threads_close_their_connections(drain_here, monkeypatch):
     # Nor does the pruner open one, however long this takes.
-    monkeypatch.setattr(background, "_PRUNE_EVERY", 3600)
+    monkeypatch.setattr(maintenance, "_PRUNE_EVERY", 3600)
     opened = []
 
     def note(connection, **kwargs):

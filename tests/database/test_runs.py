@@ -10,9 +10,9 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db, history
 from django_leasequeue.models import Job, RunCount
-from django_leasequeue.monitoring import runs
+from django_leasequeue.monitoring import run_counts
 from django_leasequeue.outcomes import Cancelled, Failed, Succeeded
-from django_leasequeue.worker.child.background import RunCounter
+from django_leasequeue.worker.child.maintenance import RunCounter
 from django_leasequeue.worker.child.runs import Run
 from tests import tasks
 from tests.support.callers import caller
@@ -23,14 +23,15 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def report(task="t", seconds=0.1):
-    stats = runs.RunStats()
+    stats = run_counts.RunStats()
     stats.add("succeeded", 2, seconds)
-    runs.Report("default", {("q", task): stats}).send()
+    run_counts.Report("default", {("q", task): stats}).send()
 
 
 def counted():
     return {
-        task: dict(one.outcomes) for (_, task), one in runs.totals("default").items()
+        task: dict(one.outcomes)
+        for (_, task), one in run_counts.totals("default").items()
     }
 
 
@@ -124,9 +125,9 @@ def test_a_report_that_failed_is_counted_once(send, arrives, summed):
     with mock.patch.object(QuerySet, send, fail), pytest.raises(OperationalError):
         counter.report()
     if summed:
-        runs.sum_reports("default")
+        run_counts.sum_reports("default")
     counter.report()
-    assert counted() == {runs.OTHER: {"lost": 1}}
+    assert counted() == {run_counts.OTHER: {"lost": 1}}
 
 
 def test_the_draft_of_a_killed_worker_is_not_counted_and_goes_after_a_day():
@@ -135,9 +136,9 @@ def test_the_draft_of_a_killed_worker_is_not_counted_and_goes_after_a_day():
         new = RunCount.objects.filter(kind="report")
         new.update(kind="draft", start=db.DatabaseNow(-hours * 3600))
     report()
-    runs.sum_reports("default")
+    run_counts.sum_reports("default")
     assert counted() == {"t": {"succeeded": 1}}
-    assert runs.task_times("default")[1].keys() == {"t"}
+    assert run_counts.task_times("default")[1].keys() == {"t"}
     assert RunCount.objects.filter(kind="draft").count() == 1
 
 
@@ -146,34 +147,34 @@ def test_old_runs_leave_the_windows_and_stay_in_the_totals():
         report()
         new = RunCount.objects.filter(start__gt=db.DatabaseNow(-3600))
         new.update(start=db.DatabaseNow(-hours * 3600))
-    before = runs.totals("default"), runs.task_times("default")
-    runs.sum_reports("default")
-    assert (runs.totals("default"), runs.task_times("default")) == before
+    before = run_counts.totals("default"), run_counts.task_times("default")
+    run_counts.sum_reports("default")
+    assert (run_counts.totals("default"), run_counts.task_times("default")) == before
     assert [window["t"].run.count for window in before[1]] == [1, 2]
     assert counted() == {"t": {"succeeded": 3}}
     assert RunCount.objects.count() == 4
 
 
 def test_labels_are_bounded(monkeypatch):
-    monkeypatch.setattr(runs, "MOST_PAIRS", 1)
+    monkeypatch.setattr(run_counts, "MOST_PAIRS", 1)
     for task in "abca":
         report(task)
-        assert counted().keys() <= {"a", runs.OTHER}
-        runs.sum_reports("default")
-    assert counted() == {"a": {"succeeded": 2}, runs.OTHER: {"succeeded": 2}}
+        assert counted().keys() <= {"a", run_counts.OTHER}
+        run_counts.sum_reports("default")
+    assert counted() == {"a": {"succeeded": 2}, run_counts.OTHER: {"succeeded": 2}}
 
 
 def test_a_run_counts_once_while_two_workers_sum_reports():
     report()
-    runs.sum_reports("default")
+    run_counts.sum_reports("default")
     report()
     with caller() as first, caller() as second:
         # The first has added the report to the total, and has not deleted it yet.
-        with paused(runs, "_add_to_periods") as pause:
-            sums = [first.start(runs.sum_reports, "default")]
+        with paused(run_counts, "_add_to_periods") as pause:
+            sums = [first.start(run_counts.sum_reports, "default")]
             pause.wait()
             assert counted() == {"t": {"succeeded": 2}}
-            sums.append(second.start(runs.sum_reports, "default"))
+            sums.append(second.start(run_counts.sum_reports, "default"))
             if connection.vendor == "sqlite":
                 second.wait_until_sent("BEGIN")
             else:
@@ -181,14 +182,14 @@ def test_a_run_counts_once_while_two_workers_sum_reports():
         for one in sums:
             one.result(DEADLINE)
     assert counted() == {"t": {"succeeded": 2}}
-    assert runs.task_times("default")[0]["t"].run.count == 2
+    assert run_counts.task_times("default")[0]["t"].run.count == 2
 
 
 def test_a_large_sum_of_waits_is_the_same_in_any_order():
     def total(waits):
-        summed = runs.RunStats()
+        summed = run_counts.RunStats()
         for wait in waits:
-            one = runs.RunStats()
+            one = run_counts.RunStats()
             one.add("succeeded", wait, 0)
             summed.merge(one.as_stored())
         return summed.wait.sum
@@ -198,7 +199,7 @@ def test_a_large_sum_of_waits_is_the_same_in_any_order():
 
 
 def test_quantiles():
-    stats = runs.RunStats()
+    stats = run_counts.RunStats()
     assert stats.run.quantile(0.5) is None
     for seconds in (6, 10, 20, 1e6):
         stats.add("failed", None, seconds)

@@ -6,13 +6,13 @@ import pytest
 from django.db import connection
 
 from benchmarks.ticking.schedule import copy_schedule
-from django_leasequeue import Dedup, every, schedules
+from django_leasequeue import Dedup, every
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.models.schedule import Declaration
+from django_leasequeue.schedules import declarations, scheduler
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import database
-from django_leasequeue.worker.child import scheduler
 from tests.support import query_plans
 from tests.support.callers import caller
 from tests.support.factories import JobFactory, make_worker
@@ -153,7 +153,7 @@ def test_a_batch_does_what_single_ticks_do(ticker, conflict):
 @pytest.fixture
 def code(ticker, monkeypatch):
     """`code(names, hours)` sets what is declared; more than two count as many."""
-    monkeypatch.setattr(schedules, "STEP", 2)
+    monkeypatch.setattr(declarations, "STEP", 2)
 
     def become(names, hours=1):
         task, rule = registry.get("tests.tasks.add"), every(hours=hours, args=[1, 2])
@@ -165,7 +165,7 @@ def code(ticker, monkeypatch):
 
 
 def finish(declarer=None):
-    declarer = declarer or schedules.Declarer("default")
+    declarer = declarer or declarations.Declarer("default")
     while (done := declarer.step(lasting=True)) is None:
         pass
     return {
@@ -186,7 +186,7 @@ def test_a_due_tick_does_not_wait_until_all_are_stored(ticker, code):
 
 
 def test_workers_confirm_many_by_one_row(code):
-    declarer = schedules.Declarer("default")
+    declarer = declarations.Declarer("default")
     make_worker(versions={"protocol": 1})
     finish(declarer), age(Schedule), finish(declarer), age(Declaration)
     with statements() as sent:
@@ -195,13 +195,13 @@ def test_workers_confirm_many_by_one_row(code):
     [read] = [sql for sql in sent if "leasequeue_schedule" in sql]
     assert "leasequeue_declaration" in write and "COUNT" in read
     assert not Schedule.objects.filter(seen_at__gt=DatabaseNow(-150)).exists()
-    assert all(map(schedules.is_declared, Schedule.objects.all()))
+    assert all(map(declarations.is_declared, Schedule.objects.all()))
     Schedule.objects.filter(name="c").delete()
     assert finish(declarer) == {"added": "c"}
 
 
 def test_beside_a_worker_of_an_older_release_each_row_is_confirmed(code):
-    declarer = schedules.Declarer("default")
+    declarer = declarations.Declarer("default")
     finish(declarer), age(Schedule), finish(declarer)
     make_worker()
     finish(declarer)
@@ -209,7 +209,7 @@ def test_beside_a_worker_of_an_older_release_each_row_is_confirmed(code):
 
 
 def test_old_code_takes_many_back_only_once_the_new_code_is_gone(code):
-    old = schedules.Declarer("default")
+    old = declarations.Declarer("default")
     finish(old), finish(old)
     code("abcf", hours=2)
     age(Schedule)

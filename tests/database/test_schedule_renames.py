@@ -7,8 +7,8 @@ from django.db.models import QuerySet
 
 from django_leasequeue import every, schedules, task
 from django_leasequeue.exceptions import UnknownTask
-from django_leasequeue.jobs import schedule_renames, scheduled
 from django_leasequeue.models import Job, Schedule, Worker
+from django_leasequeue.schedules import declarations, firing, renames
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import moving_clock
 from tests.support.factories import make_worker
@@ -62,7 +62,7 @@ def stored():
 @pytest.mark.parametrize("many", [False, True])
 def test_a_deploy_and_its_rollback_keep_the_row(code, clock, monkeypatch, many):
     if many:
-        monkeypatch.setattr(schedules, "STEP", 1)
+        monkeypatch.setattr(declarations, "STEP", 1)
     rules = [HOURLY, every(hours=1, overlap="allow", name="zone")]
     code(OLD, rules)
     ids = set(Schedule.objects.values_list("pk", flat=True))
@@ -179,14 +179,14 @@ def test_a_schedule_may_keep_the_former_name(code):
 def test_a_row_that_changes_before_it_is_locked_is_retried(code, clock, monkeypatch):
     code(OLD)
     clock.move(STEP)
-    rename = schedule_renames.rename
+    rename = renames.rename
 
     def rename_after_a_rival(rows, *args):
         rows.update(digest="of other code")
         return rename(rows, *args)
 
     with monkeypatch.context() as patch:
-        patch.setattr(schedule_renames, "rename", rename_after_a_rival)
+        patch.setattr(renames, "rename", rename_after_a_rival)
         assert code(NEW) == {"busy": [NEW]}
     assert Schedule.objects.get().state == "active"
     assert code(NEW) == {"changed": [NEW]}
@@ -196,5 +196,5 @@ def test_a_late_report_does_not_mark_a_schedule_that_has_fired_as_broken():
     schedule = a_schedule(ago=1.5 * STEP)
     assert tick(schedule).jobs
     rows = QuerySet(Schedule, using="default")
-    assert not scheduled.note_problem(rows, schedule.pk, "An old worker failed.")
+    assert not firing.note_problem(rows, schedule.pk, "An old worker failed.")
     assert Schedule.objects.get().state == "active"

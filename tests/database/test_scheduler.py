@@ -8,12 +8,11 @@ from django.db import OperationalError, connection
 
 from django_leasequeue import every, signals
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import scheduled
 from django_leasequeue.models import Job, Schedule
+from django_leasequeue.schedules import firing, scheduler
+from django_leasequeue.schedules.scheduler import Scheduler
 from django_leasequeue.tasks import registry
-from django_leasequeue.worker import database, progress
-from django_leasequeue.worker.child import scheduler
-from django_leasequeue.worker.child.scheduler import Scheduler
+from django_leasequeue.worker import database, liveness
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
 from django_leasequeue.worker.threads import Level
@@ -197,7 +196,7 @@ def test_each_schedule_has_the_time_of_a_verb_for_itself(ticker, monkeypatch):
 def test_receiver_that_holds_the_gil_is_no_stall(ticker, monkeypatch):
     """The supervisor reads this flag once no Python code runs in a child."""
     flag, seen = bytearray(1), []
-    monkeypatch.setattr(progress, "_project_code_flag", flag)
+    monkeypatch.setattr(liveness, "_project_code_flag", flag)
     a_schedule(ago=STEP + HALF)
 
     def note(**_):
@@ -235,7 +234,7 @@ def test_an_outage_is_no_problem_of_a_schedule(ticker, monkeypatch):
     def lost(*_):
         raise error
 
-    monkeypatch.setattr(scheduled, "make_due_jobs", lost)
+    monkeypatch.setattr(firing, "make_due_jobs", lost)
     monkeypatch.setattr(ticker._bounded, "is_away", lambda error: True)
     with pytest.raises(OperationalError):
         ticker.turn()

@@ -25,7 +25,7 @@ from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
 from django_leasequeue.worker.messages import Stall
 from django_leasequeue.worker.supervisor import child_pool, lease_table, supervisor
-from django_leasequeue.worker.supervisor.children import ChildProcess
+from django_leasequeue.worker.supervisor.child_process import ChildProcess
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
 from django_leasequeue.worker.threads import Level
 from tests import tasks

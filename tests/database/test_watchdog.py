@@ -16,11 +16,11 @@ from django_leasequeue import signals
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.monitoring import Limits, health
 from django_leasequeue.states import Status
-from django_leasequeue.worker import database, progress
+from django_leasequeue.worker import database, liveness
 from django_leasequeue.worker.child import executor, watchdog
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
-from django_leasequeue.worker.run import atomic, runner, store
+from django_leasequeue.worker.run import atomic, runner, step_store
 from django_leasequeue.worker.run.connections import JobConnections
 from django_leasequeue.worker.threads import Level
 from tests import tasks
@@ -37,7 +37,7 @@ TIMEOUT = 1.0
 
 @pytest.fixture
 def detector():
-    return watchdog.StallDetector(TIMEOUT, "default", progress.all_watched())
+    return watchdog.StallDetector(TIMEOUT, "default", liveness.all_watched())
 
 
 @pytest.fixture
@@ -109,7 +109,7 @@ async def query():
     [
         (plain, False, executor, "log_start", "leasequeue-1"),
         (plain, False, runner, "outcome_of_value", "leasequeue-1"),
-        (plain, True, atomic.own_lease, "renew_if_due", "leasequeue-1"),
+        (plain, True, atomic.transaction_renewal, "renew_if_due", "leasequeue-1"),
         (coroutine, False, executor, "log_start", "leasequeue-async"),
         (coroutine, False, runner, "outcome_of_value", "leasequeue-async"),
         (query, False, JobConnections, "__exit__", "leasequeue-async-db_0"),
@@ -150,7 +150,7 @@ def test_retries_are_a_stall_if_the_process_is_the_cause(
         retry.failed(error)
         return watched in detector.tick(0)
 
-    with progress.Watched() as watched, progress.Paused():
+    with liveness.Watched() as watched, liveness.Paused():
         # The gap, as after a suspend, counts as no more than one pause between tries.
         assert [fail_at(seconds) for seconds in (1, 1000, 1004)] == [False] * 3
         assert fail_at(1008) == is_stall
@@ -159,7 +159,7 @@ def test_retries_are_a_stall_if_the_process_is_the_cause(
 
 
 def test_hang_in_the_step_store_is_a_stall(detector):
-    steps = store.StepStore("default")
+    steps = step_store.StepStore("default")
     with Block() as block:
         steps._ask(block)
         block.wait()
@@ -169,7 +169,7 @@ def test_hang_in_the_step_store_is_a_stall(detector):
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_dead_job_thread_is_a_stall(detector, working, monkeypatch):
-    monkeypatch.setattr(executor.own_lease, "enter", lambda run: 1 / 0)
+    monkeypatch.setattr(executor.transaction_renewal, "enter", lambda run: 1 / 0)
     with job_of(plain):
         [job] = working.start_all()
         eventually(lambda: "has died" in stall_of(detector, "leasequeue-1").stacks)
@@ -260,14 +260,14 @@ def test_worker_stopped_receiver_gets_only_the_shutdown_timeout_too(detector):
 
 
 def test_lock_wait_gets_the_databases_time_limit_too(second_connection):
-    job, ignored = JobFactory(), progress.all_watched()
+    job, ignored = JobFactory(), liveness.all_watched()
 
     def stalls_only_after_an_hour():
         detector = watchdog.StallDetector(TIMEOUT, "default", ignored)
         return not stalled_after(detector, 20 * TIMEOUT) and detector.tick(3600)
 
     def update():
-        with progress.Watched():
+        with liveness.Watched():
             Job.objects.filter(pk=job.pk).update(priority=2)
 
     second_connection.set_autocommit(False)
@@ -287,7 +287,7 @@ def test_slow_database_calls_of_one_step_do_not_add_up(detector):
     first, second = Block(), Block()
 
     def fetch_twice():
-        with progress.Watched():
+        with liveness.Watched():
             for fetch in (first, second):
                 # Django's cursor calls the driver's fetchmany() in this way.
                 connections["default"].wrap_database_errors(fetch)()
@@ -310,7 +310,7 @@ def test_hook_of_a_connection_is_no_database_wait(detector, hook):
         return execute(*arguments)
 
     def count():
-        with progress.Watched(), contextlib.ExitStack() as stack:
+        with liveness.Watched(), contextlib.ExitStack() as stack:
             if hook == "connection_created":
                 connection_created.connect(block)
                 stack.callback(connection_created.disconnect, block)
@@ -332,7 +332,7 @@ def test_thread_in_a_debugger_is_not_stalled(detector):
             self.set_continue()
 
     def debugged():
-        with progress.Watched():
+        with liveness.Watched():
             Debugger().runcall(plain)
 
     with in_thread(debugged), block:
@@ -347,9 +347,9 @@ def test_late_ticks_do_not_count(monkeypatch, delay, is_stalled):
     monkeypatch.setattr(watchdog, "clock", clock)
     reports = []
     dog = watchdog.Watchdog(
-        0.01, "default", reports.append, None, progress.all_watched()
+        0.01, "default", reports.append, None, liveness.all_watched()
     )
-    with progress.Watched():
+    with liveness.Watched():
         dog.start()
         eventually(lambda: len(reports) > 30)
         dog.close()
@@ -357,7 +357,9 @@ def test_late_ticks_do_not_count(monkeypatch, delay, is_stalled):
 
 
 def test_in_process_worker_reports_its_stall_and_its_recovery(caplog, monkeypatch):
-    monkeypatch.setattr("django_leasequeue.worker.supervisor.keeper._LOOK_EVERY", 0.05)
+    monkeypatch.setattr(
+        "django_leasequeue.worker.supervisor.lease_keeper._LOOK_EVERY", 0.05
+    )
     job = tasks.add.dispatch(1, 2).job
     worker = InProcess(options(), DrainProgress())
     queryset = type(Job.objects.none())

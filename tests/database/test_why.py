@@ -8,17 +8,16 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection
 
-from django_leasequeue import jobs
 from django_leasequeue.clock import local_time
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import changes, why
+from django_leasequeue.jobs import row_updates, why
 from django_leasequeue.jobs.causes import Cause, Kind, read_view
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.models.worker import LIVE_FOR
 from django_leasequeue.outcomes import Failed, RetryLater, Snoozed
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import moving_clock
-from django_leasequeue.worker.supervisor.keeper import BEAT_EVERY
+from django_leasequeue.worker.supervisor.lease_keeper import BEAT_EVERY
 from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import claim, ids, statements, temporary_task
 from tests.support.processes import ROOT
@@ -256,7 +255,7 @@ def test_a_snooze_is_no_retry(worker):
 def test_unknown_task(worker):
     def unknown(claimed):
         entry = error_of(claimed, exception_class="…exceptions.UnknownTask")
-        told = changes.repeatable(entry, claimed.round)
+        told = row_updates.repeatable(entry, claimed.round)
         return RetryLater(timedelta(seconds=30), told, counted=False)
 
     cause = only(ran(unknown), Kind.UNKNOWN_TASK)
@@ -419,7 +418,7 @@ def test_read_only(worker):
 def test_with_more_live_workers_than_are_read_nothing_is_said_of_what_they_lack(
     worker, monkeypatch
 ):
-    monkeypatch.setattr(jobs.causes, "MOST_WORKERS", 1)
+    monkeypatch.setattr("django_leasequeue.jobs.causes.MOST_WORKERS", 1)
     Worker.objects.update(queues=["mail"])
     make_worker(name="second", queues=["mail"], tasks=[])
     job = JobFactory()

@@ -28,10 +28,10 @@ from django_leasequeue import (
 )
 from django_leasequeue.concurrency import limits_of
 from django_leasequeue.exceptions import JobRunAborted, LeaseQueueError, Snooze
-from django_leasequeue.jobs import predecessors
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue, Step, Worker
 from django_leasequeue.states import Blocked
+from django_leasequeue.workflows import predecessors
 from tests.model import reference
 from tests.model.reference import Limit
 

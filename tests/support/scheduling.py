@@ -6,8 +6,8 @@ from django.db.models import QuerySet
 
 from django_leasequeue import every
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import scheduled
 from django_leasequeue.models import Duty, Job, Schedule
+from django_leasequeue.schedules import firing
 from tests import tasks
 
 SECOND = timedelta(seconds=1)
@@ -46,7 +46,7 @@ def put(name="s", when=None, task=tasks.add, args=(1, 2), **options):
 def tick(schedule):
     """Look at the schedule once, as a worker does that finds it due."""
     rows, jobs = QuerySet(Schedule, using="default"), QuerySet(Job, using="default")
-    return scheduled.make_due_jobs(rows, jobs, schedule.pk)
+    return firing.make_due_jobs(rows, jobs, schedule.pk)
 
 
 def tick_all(schedule):

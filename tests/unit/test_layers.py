@@ -1,4 +1,4 @@
-"""Imports go down the floors only: the contracts of pyproject.toml hold."""
+"""No module imports from a higher layer: the contracts in pyproject.toml hold."""
 
 import ast
 import subprocess
@@ -35,28 +35,29 @@ def test_no_import_cycles():
     TopologicalSorter(imports).prepare()  # its CycleError names the modules
 
 
-def words():
-    """The files of the lowest floor, but for db, which has the ways to write."""
+def get_layers():
+    """Return the module names of each layer, highest layer first."""
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]
     [layers] = [
         contract["layers"]
         for contract in contracts["importlinter"]["contracts"]
         if contract["type"] == "layers"
     ]
-    for name in layers[-1].split(" : "):
-        path = ROOT / "django_leasequeue" / name.strip("()")
-        if path.name != "db":
-            yield from (
-                path.rglob("*.py") if path.is_dir() else [path.with_suffix(".py")]
-            )
+    return [layer.split(" : ") for layer in layers]
+
+
+def test_each_module_of_schedules_has_a_layer():
+    listed = {name for layer in get_layers() for name in layer}
+    paths = (ROOT / "django_leasequeue/schedules").glob("[a-z]*.py")
+    assert {f"schedules.{path.stem}" for path in paths} - listed == set()
 
 
 WRITES = {"save", "delete", "create", "bulk_create", "bulk_update", "get_or_create"}
 
 
-@pytest.mark.parametrize("path", list(words()), ids=lambda path: path.stem)
-def test_words_write_no_rows(path):
-    """They say which columns; writing them is for the transitions."""
+@pytest.mark.parametrize("name", get_layers()[-1])
+def test_lowest_layer_writes_no_rows(name):
+    path = ROOT / "django_leasequeue" / f"{name}.py"
     calls = [
         node
         for node in ast.walk(ast.parse(path.read_text()))

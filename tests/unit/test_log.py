@@ -4,7 +4,7 @@ import logging
 from unittest import mock
 
 from django_leasequeue.worker import log
-from django_leasequeue.worker.run.outcome import failed
+from django_leasequeue.worker.run.outcome_rules import failed
 from tests.support.task_runs import claimed
 
 

@@ -7,8 +7,8 @@ from queue import SimpleQueue
 import pytest
 
 from django_leasequeue.worker import messages
+from django_leasequeue.worker.liveness import Watched
 from django_leasequeue.worker.messages import Receiver, Sender
-from django_leasequeue.worker.progress import Watched
 from tests.support.helpers import DEADLINE, eventually, in_thread
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from django_leasequeue.worker.child import process
 from django_leasequeue.worker.child.process import Watcher
-from django_leasequeue.worker.supervisor.children import ChildProcess
+from django_leasequeue.worker.supervisor.child_process import ChildProcess
 from tests.support.helpers import DEADLINE, worker_environment
 from tests.support.workers import options
 

@@ -11,15 +11,15 @@ from hypothesis import strategies as st
 from benchmarks import zones as walk
 from django_leasequeue import Concurrency, Dedup, cron, every
 from django_leasequeue.schedules import preview
-from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.cron import (
+from django_leasequeue.schedules.cron import (
     CronLine,
     Interval,
     changes_that_day,
     find_zone,
     make_ticks,
 )
-from django_leasequeue.tasks.recurrence import Recurrence, due
+from django_leasequeue.schedules.recurrence import Recurrence, due
+from django_leasequeue.tasks import registry
 from tests.support.job_rows import temporary_task
 from tests.tasks import add
 

@@ -1,4 +1,4 @@
-"""tasks.schedule_warnings: cron lines that are valid, but fire at other times than they seem to."""
+"""schedules.warnings: cron lines that are valid, but fire at other times than they seem to."""
 
 from datetime import UTC, datetime
 from itertools import islice, pairwise
@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_leasequeue import cron
-from django_leasequeue.tasks.cron import CronLine
-from django_leasequeue.tasks.schedule_warnings import schedule_warnings
+from django_leasequeue.schedules.cron import CronLine
+from django_leasequeue.schedules.warnings import schedule_warnings
 
 seeded = settings(derandomize=True, database=None, max_examples=60)
 

@@ -1,8 +1,11 @@
 """The states and the moves between them, as a whole."""
 
+import pkgutil
+from importlib import import_module
+
 import pytest
 
-from django_leasequeue import jobs
+from django_leasequeue import jobs, workflows
 from django_leasequeue.models import Job
 from django_leasequeue.states import FINAL, TRANSITIONS, Status
 
@@ -16,7 +19,11 @@ MOVES = {
 
 def test_every_verb_is_a_function_of_jobs():
     """So that a reader who looks for a verb finds it by its name."""
-    modules = [getattr(jobs, name) for name in jobs.__all__]
+    modules = [
+        import_module(module.name)
+        for package in (jobs, workflows)
+        for module in pkgutil.iter_modules(package.__path__, f"{package.__name__}.")
+    ]
     for verb in TRANSITIONS:
         names = (verb, f"record_{verb}")
         assert any(hasattr(module, name) for module in modules for name in names), verb

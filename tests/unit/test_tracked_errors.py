@@ -12,7 +12,7 @@ from django_leasequeue.outcomes import Failed, RetryLater
 from django_leasequeue.tasks import errors
 from django_leasequeue.tasks.redaction import HIDDEN
 from django_leasequeue.worker import log
-from django_leasequeue.worker.run.outcome import failed
+from django_leasequeue.worker.run.outcome_rules import failed
 from tests.support.task_runs import arun, claimed, registered, run
 
 SECRET = "4111-1111"

@@ -21,8 +21,8 @@ from django_leasequeue.dedup import FLAGS
 from django_leasequeue.jobs.search import Search
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import Limits
+from django_leasequeue.schedules.cron import Interval
 from django_leasequeue.states import FINAL
-from django_leasequeue.tasks.cron import Interval
 from django_leasequeue.tasks.job_spec import prepare_job
 from django_leasequeue.views import HealthView, MetricsView
 from tests import tasks

@@ -17,7 +17,7 @@ from django_leasequeue.management.arguments import (
     add_database,
     database_of,
 )
-from django_leasequeue.management.job_choice import misspelt_queues
+from django_leasequeue.management.job_selection import misspelt_queues
 from django_leasequeue.management.terminal import Screen, as_json, told
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import Health, Limits, health

@@ -16,17 +16,17 @@ from django_leasequeue.management.arguments import (
     database_of,
     make_strict,
 )
-from django_leasequeue.management.job_changes import (
+from django_leasequeue.management.job_actions import (
     CHANGES,
     add_change_arguments,
     change_jobs,
 )
-from django_leasequeue.management.job_choice import Console, add_common
+from django_leasequeue.management.job_selection import Console, add_common
+from django_leasequeue.management.relative_times import resolve_times
 from django_leasequeue.management.terminal import (
     Screen,
     database_errors_told,
 )
-from django_leasequeue.management.times import resolve_times
 from django_leasequeue.models import Job
 
 

@@ -15,7 +15,7 @@ from django_leasequeue.management.arguments import (
     add_database,
     database_of,
 )
-from django_leasequeue.management.job_choice import misspelt_queues
+from django_leasequeue.management.job_selection import misspelt_queues
 from django_leasequeue.management.terminal import (
     Screen,
     database_errors_told,

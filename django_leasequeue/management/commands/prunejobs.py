@@ -15,7 +15,7 @@ from django_leasequeue.management.arguments import (
 )
 from django_leasequeue.management.terminal import database_errors_told
 from django_leasequeue.models import Job
-from django_leasequeue.monitoring.runs import sum_reports
+from django_leasequeue.monitoring.run_counts import sum_reports
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.threads import Stop, handled, stopper
 

@@ -21,7 +21,6 @@ from django.db import Error, InterfaceError, OperationalError, connections
 from django_leasequeue.conf import conf
 from django_leasequeue.db.transactions import is_as_configured
 from django_leasequeue.exceptions import JobNotRunnable
-from django_leasequeue.imports import StoppedBySignal
 from django_leasequeue.jobs.queues import (
     declared_queues,
     tasks_own,
@@ -36,6 +35,7 @@ from django_leasequeue.management.arguments import (
 )
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
+from django_leasequeue.user_code import StoppedBySignal
 from django_leasequeue.worker import log, output, threads
 from django_leasequeue.worker.child.runs import TooManyThreads
 from django_leasequeue.worker.database import (
@@ -390,7 +390,7 @@ def worker_options(arguments: dict[str, Any]) -> WorkerOptions:
         _refuse_child_options(arguments)
     if arguments["max_memory"] is not None:
         # Not at the top: Windows has not all that it imports.
-        from django_leasequeue.worker.supervisor.children import tells_memory
+        from django_leasequeue.worker.supervisor.child_process import tells_memory
 
         if not tells_memory():
             raise CommandError(

@@ -9,7 +9,7 @@ from django_leasequeue.management.arguments import (
 )
 from django_leasequeue.management.terminal import Screen, database_errors_told
 from django_leasequeue.models import Schedule
-from django_leasequeue.schedules import declare
+from django_leasequeue.schedules.declarations import declare
 from django_leasequeue.tasks import registry
 
 

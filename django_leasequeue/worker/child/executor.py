@@ -16,15 +16,15 @@ from uuid import UUID
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import UnknownTask
-from django_leasequeue.jobs import changes
+from django_leasequeue.jobs import row_updates
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.settle import SettleResult, Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Outcome, Released
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import output
-from django_leasequeue.worker.child.background import RunCounter
 from django_leasequeue.worker.child.claimer import HORIZON, PATIENCE, ClaimAhead
+from django_leasequeue.worker.child.maintenance import RunCounter
 from django_leasequeue.worker.child.runs import (
     CoroutinePool,
     HeldRuns,
@@ -33,23 +33,23 @@ from django_leasequeue.worker.child.runs import (
     ThreadPool,
 )
 from django_leasequeue.worker.child.settler import Settler
-from django_leasequeue.worker.child.time_limits import TimeLimits
+from django_leasequeue.worker.child.timeout_policy import TimeLimits
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.database import DatabaseReach
+from django_leasequeue.worker.liveness import Watched
 from django_leasequeue.worker.log import log_about, log_start, logger
 from django_leasequeue.worker.messages import SupervisorLink
 from django_leasequeue.worker.options import LARGEST_CLAIM, WorkerOptions
-from django_leasequeue.worker.progress import Watched
 from django_leasequeue.worker.run import (
     atomic,
     callbacks,
     middleware,
-    own_lease,
     runner,
+    transaction_renewal,
 )
 from django_leasequeue.worker.run.callbacks import CallbackThreads, warn_not_called
-from django_leasequeue.worker.run.outcome import failure, let_go
-from django_leasequeue.worker.run.store import ProgressWriter, StepStore
+from django_leasequeue.worker.run.outcome_rules import failure, let_go
+from django_leasequeue.worker.run.step_store import ProgressWriter, StepStore
 from django_leasequeue.worker.threads import Stop, untraced
 
 # Seconds that threads have to close their connections.
@@ -206,7 +206,7 @@ class Executor:
                 written = SettleResult(Verdict.WRITTEN)
                 self._settled([(run, callbacks.run_ended(run, success, written))])
             elif give_back:
-                self._settler.put(run, Released(why=changes.WORKER_STOPS))
+                self._settler.put(run, Released(why=row_updates.WORKER_STOPS))
             elif run.span is not None:
                 run.span.end(Released())
         return len(left) - self._in_on_commit
@@ -274,7 +274,7 @@ class Executor:
         if run.context.cancel_requested:
             self._ended(run, Cancelled())
             return False
-        own_lease.enter(run)
+        transaction_renewal.enter(run)
         self._active.add(run)
         run.line = self._lines.popleft()
         run.job.began_at = run.started_at
@@ -333,7 +333,7 @@ class Executor:
                 partial(self._abegin, run),
             )
         except asyncio.CancelledError:
-            outcome = Released(why=changes.WORKER_STOPS)
+            outcome = Released(why=row_updates.WORKER_STOPS)
         except BaseException as error:
             outcome = _broken(run, error)
         finally:

@@ -12,19 +12,19 @@ from math import inf
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.claim import Claim
+from django_leasequeue.schedules.scheduler import Scheduler
 from django_leasequeue.signals import worker_started, worker_stopped
 from django_leasequeue.worker import output
-from django_leasequeue.worker.child.background import GroupChecker, Pruner
 from django_leasequeue.worker.child.claimer import Claimer, Claims
 from django_leasequeue.worker.child.executor import Executor
 from django_leasequeue.worker.child.idle import idle_sleep
+from django_leasequeue.worker.child.maintenance import GroupChecker, Pruner
 from django_leasequeue.worker.child.runs import HeldRuns
-from django_leasequeue.worker.child.scheduler import Scheduler
 from django_leasequeue.worker.database import DatabaseReach, lift_time_limit
+from django_leasequeue.worker.liveness import Watched
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.messages import SupervisorLink
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.progress import Watched
 from django_leasequeue.worker.run.callbacks import send_about_worker
 from django_leasequeue.worker.run.connections import close_idle
 from django_leasequeue.worker.threads import Level, Pace, Stop, Wakeup, untraced

@@ -24,7 +24,7 @@ from uuid import UUID
 
 from django.utils.autoreload import iter_all_python_module_files
 
-from django_leasequeue.worker import log, output, progress
+from django_leasequeue.worker import liveness, log, output
 from django_leasequeue.worker.child.runs import HeldRuns, KilledRun, TooManyThreads
 from django_leasequeue.worker.messages import (
     Message,
@@ -123,7 +123,10 @@ def _work(
     from django_leasequeue.tasks import registry
     from django_leasequeue.worker.child.loop import Loop
     from django_leasequeue.worker.run import middleware
-    from django_leasequeue.worker.supervisor.keeper import remove_worker, worker_name
+    from django_leasequeue.worker.supervisor.lease_keeper import (
+        remove_worker,
+        worker_name,
+    )
 
     tasks = registry.load()
     middleware.loaded()
@@ -169,7 +172,7 @@ def _watchdog(
         # A supervisor of an earlier release, which would not replace this child.
         return watchdog.watching(options.database, watchdog.LogStalls(name))
     file = WatchdogFile(bootstrap.watchdog)
-    progress.share_project_code_flag(file.memory)
+    liveness.share_project_code_flag(file.memory)
     has_handler = callable(signal.getsignal(stacks_signal()))
     faulthandler.register(stacks_signal(), file.descriptor, chain=has_handler)
     report = watchdog.ReportToSupervisor(file, running, loop.rescue)
@@ -185,7 +188,7 @@ def _hear(
 ) -> None:
     """Do what the supervisor says, until the supervisor is gone."""
     for message in control:
-        with progress.Watched():
+        with liveness.Watched():
             _obey(message, stop, running, wakeup)
     reports.gives_back = False
     log.logger.warning("The supervisor is gone, so this child stops.")

@@ -25,8 +25,8 @@ from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
+from django_leasequeue.worker.liveness import WatchedEventLoop
 from django_leasequeue.worker.log import log_about, logger
-from django_leasequeue.worker.progress import WatchedEventLoop
 from django_leasequeue.worker.run.connection_threads import (
     ConnectionThreads,
     DefaultExecutor,

@@ -20,12 +20,12 @@ from django.db import connections
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
-from django_leasequeue.worker import progress
+from django_leasequeue.worker import liveness
 from django_leasequeue.worker.child.runs import HeldRuns, Run
 from django_leasequeue.worker.database import longest_statement
+from django_leasequeue.worker.liveness import Watched
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.messages import JobKey, Stall, WatchdogFile
-from django_leasequeue.worker.progress import Watched
 from django_leasequeue.worker.threads import BackgroundThread
 
 # Seconds by which a tick may be late and still count. Any later, and the other threads may have
@@ -84,7 +84,7 @@ class StallDetector:
         """Count `seconds` against each thread without progress; return the stalled ones."""
         before, self._standstills = self._standstills, {}
         frames, failing = None, []
-        for watched in progress.all_watched() - self._ignored:
+        for watched in liveness.all_watched() - self._ignored:
             if watched.is_failing:
                 failing.append(watched)
                 continue

@@ -17,7 +17,7 @@ from django.db import Error, transaction
 
 from django_leasequeue import db
 from django_leasequeue.db.transactions import read_committed
-from django_leasequeue.jobs import changes
+from django_leasequeue.jobs import row_updates
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.settle import SettleResult, Verdict, why_not_written
 from django_leasequeue.models import Job
@@ -25,12 +25,17 @@ from django_leasequeue.outcomes import Outcome, Released, RetryLater, Succeeded
 from django_leasequeue.tasks import job_spec
 from django_leasequeue.tasks.errors import message_of
 from django_leasequeue.worker.context import JobContext
+from django_leasequeue.worker.liveness import Paused, Watched, current_runs
 from django_leasequeue.worker.log import log_about, loggable, logger, redactor
-from django_leasequeue.worker.progress import Paused, Watched, current_runs
-from django_leasequeue.worker.run import own_lease
+from django_leasequeue.worker.run import transaction_renewal
 from django_leasequeue.worker.run.connections import ForkBarrier, JobConnections
 from django_leasequeue.worker.run.middleware import MiddlewareStack, around
-from django_leasequeue.worker.run.outcome import error_entry, failure, let_go, timed_out
+from django_leasequeue.worker.run.outcome_rules import (
+    error_entry,
+    failure,
+    let_go,
+    timed_out,
+)
 from django_leasequeue.worker.run.runner import (
     Call,
     perform_within,
@@ -151,7 +156,7 @@ class _Attempt:
 
     def _settle(self) -> SettleResult:
         """Settle the success, waiting while another transaction has the row locked."""
-        own_lease.renew_if_due(self.job, self.context)
+        transaction_renewal.renew_if_due(self.job, self.context)
         pause = _FIRST_PAUSE
         while True:
             settled = self.settle(self.job, self.outcome)
@@ -206,8 +211,8 @@ class _Attempt:
         database_causes = (db.is_transient, db.is_connection_lost, db.is_unwritable)
         if any(is_cause(error, connection) for is_cause in database_causes):
             # Neither the task nor its data is at fault, and nothing of the run is left.
-            entry = changes.repeatable(error_entry(self.job, error), self.job.round)
-            if changes.times_in_a_row(self.job.errors, entry) < _UNDONE_TIMES:
+            entry = row_updates.repeatable(error_entry(self.job, error), self.job.round)
+            if row_updates.times_in_a_row(self.job.errors, entry) < _UNDONE_TIMES:
                 wait = timedelta(seconds=random.uniform(0, _UNDONE_DELAY))
                 return RetryLater(wait, entry, counted=False)
         return failure(self.job, self.call.task, error)

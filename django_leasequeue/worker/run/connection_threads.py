@@ -23,8 +23,8 @@ from django.db import connections
 from django.utils.functional import SimpleLazyObject
 
 from django_leasequeue import clock
+from django_leasequeue.worker.liveness import Watched, current_runs
 from django_leasequeue.worker.log import logger
-from django_leasequeue.worker.progress import Watched, current_runs
 from django_leasequeue.worker.run.connections import (
     JobConnections,
     close_all,

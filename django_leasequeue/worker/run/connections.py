@@ -22,9 +22,9 @@ from django_leasequeue import clock
 from django_leasequeue.conf import conf
 from django_leasequeue.db import transactions
 from django_leasequeue.worker import threads
+from django_leasequeue.worker.liveness import Paused, ProjectCode
 from django_leasequeue.worker.log import logger
-from django_leasequeue.worker.progress import Paused, ProjectCode
-from django_leasequeue.worker.run import own_lease, pools, sessions
+from django_leasequeue.worker.run import connection_pools, sessions, transaction_renewal
 
 _Item = TypeVar("_Item")
 # Seconds after which a thread asks Django for its connections again.
@@ -61,7 +61,7 @@ class JobConnections:
         if self._is_outermost:
             _thread.block = self
         for connection in _of_this_thread():
-            own_lease.watch(connection)
+            transaction_renewal.watch(connection)
             if connection.connection is not None or connection.in_atomic_block:
                 before = _or_drop(connection, _Before) or _Before(connection)
                 self._before[connection] = before
@@ -145,7 +145,7 @@ def close_all() -> None:
 def distrust_idle() -> None:
     """Have each thread open new connections for its next job instead of those that it kept."""
     sessions.distrust_idle()
-    for pool in list(pools.pools_by_alias().values()):
+    for pool in list(connection_pools.pools_by_alias().values()):
         if hasattr(pool, "drain"):  # since psycopg_pool 3.3
             pool.drain()
 
@@ -177,9 +177,9 @@ def _of_this_thread() -> Sequence[Any]:
 def _opened(connection: Any, **_: Any) -> None:
     """Take note of a new connection: the receiver of connection_created."""
     _known.add(connection)
-    own_lease.watch(connection)
-    if pools.is_pooled(connection.connection):
-        pools.used.add(connection.connection)
+    transaction_renewal.watch(connection)
+    if connection_pools.is_pooled(connection.connection):
+        connection_pools.used.add(connection.connection)
     known = getattr(_thread, "connections", None)
     if known is None:
         return  # no job has run in this thread
@@ -275,7 +275,7 @@ def _roll_back(connection: Any) -> None:
 def _end(connection: Any) -> None:
     """Close a connection that no other job may have."""
     # A pool would only take it back, and hand it to another task as it is.
-    is_pooled = pools.is_pooled(connection.connection)
+    is_pooled = connection_pools.is_pooled(connection.connection)
     _or_drop(connection, _drop if is_pooled else _close)
 
 
@@ -303,8 +303,8 @@ def _drop(connection: Any) -> None:
     driver = connection.connection
     forget(connection)
     with contextlib.suppress(Exception):
-        if pools.is_pooled(driver):
-            pools.discard_pooled(driver)
+        if connection_pools.is_pooled(driver):
+            connection_pools.discard_pooled(driver)
         else:
             driver.close()
 
@@ -331,7 +331,7 @@ def guard() -> None:
     if not _guarding:
         # Only now, so that it is called after the project's own receivers.
         connection_created.connect(_opened)
-        pools.check_pools(sessions.is_doubtful)
+        connection_pools.check_pools(sessions.is_doubtful)
         if hasattr(os, "register_at_fork"):  # Windows forks nothing
             os.register_at_fork(after_in_child=_give_up_connections)
         # Last, for other threads; that two of them may come here does no harm.
@@ -365,7 +365,7 @@ class ForkBarrier(ProjectCode):
 
 def _give_up_connections() -> None:
     # Pools lead to the worker's sockets, and their threads are not here: new ones are opened.
-    by_alias = pools.pools_by_alias()
+    by_alias = connection_pools.pools_by_alias()
     _inherited.append(dict(by_alias))
     by_alias.clear()
     nowhere = os.open(os.devnull, os.O_RDWR)

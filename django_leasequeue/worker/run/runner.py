@@ -1,7 +1,7 @@
 """Calls the task of one job, and returns the outcome. It does not write the job's row.
 
 It looks the task up, refuses a job that keeps ending its workers, reads the arguments, calls
-the task, and has outcome.py say what the returned value or the exception means. Whatever a
+the task, and has outcome_rules.py say what the returned value or the exception means. Whatever a
 task does ends its own run and no more. Tasks with `atomic=True` are run by atomic.py.
 """
 
@@ -29,7 +29,7 @@ from django_leasequeue.worker.run.connection_threads import (
 )
 from django_leasequeue.worker.run.connections import ForkBarrier, JobConnections
 from django_leasequeue.worker.run.middleware import MiddlewareStack, around
-from django_leasequeue.worker.run.outcome import (
+from django_leasequeue.worker.run.outcome_rules import (
     failure,
     let_go,
     max_recoveries,

@@ -21,7 +21,7 @@ from django.utils.functional import cached_property
 from django_leasequeue import clock
 from django_leasequeue.db.session_reset import SessionReset, session_reset
 from django_leasequeue.db.transactions import open_transaction
-from django_leasequeue.worker.run import pools
+from django_leasequeue.worker.run import connection_pools
 
 # A connection unused for so many seconds is closed, or, if there is a job or CONN_MAX_AGE keeps it,
 # tested before its next use: servers and firewalls drop idle ones, and neither the first job after
@@ -103,7 +103,7 @@ class Sessions:
             return
         self._reset.mark_set_up()
         connection = self._connection
-        is_pooled = pools.is_pooled(connection.connection)
+        is_pooled = connection_pools.is_pooled(connection.connection)
         if connection.settings_dict["CONN_MAX_AGE"] == 0 and not is_pooled:
             # Otherwise a task that calls close_old_connections() would close it.
             connection.close_at += _MAX_AGE
@@ -115,7 +115,7 @@ class Sessions:
         """
         connection = self._connection
         driver = connection.connection
-        if pools.is_pooled(driver):
+        if connection_pools.is_pooled(driver):
             self._reset_for_pool(driver)
             self._close()
         elif clock.now() < self._expires_at and self._try_reset(driver):
@@ -133,7 +133,7 @@ class Sessions:
             with contextlib.suppress(*self._errors):
                 kept.close()
         driver = self._connection.connection
-        if self._attributes is not None and pools.is_pooled(driver):
+        if self._attributes is not None and connection_pools.is_pooled(driver):
             # A task closes it, and the pool could hand it to another job at once.
             self._reset_for_pool(driver)
         self._close()
@@ -163,9 +163,9 @@ class Sessions:
         finally:
             self._reset = None
             if is_reset:
-                pools.used.discard(driver)
+                connection_pools.used.discard(driver)
             else:
-                pools.disconnect(driver)
+                connection_pools.disconnect(driver)
 
     def _get_driver(self, params: dict[str, Any]) -> Any:
         """Return the kept connection, or else open one. Django's connect() calls this."""
@@ -179,7 +179,7 @@ class Sessions:
                 kept.close()
         driver = self._open_driver(params)
         while self._attributes is not None and not self._ensure_clean(driver):
-            pools.discard_pooled(driver)
+            connection_pools.discard_pooled(driver)
             driver = self._open_driver(params)
         return driver
 
@@ -188,7 +188,10 @@ class Sessions:
 
         Requests and the threads that tasks start return theirs to the pool without a reset.
         """
-        if not pools.is_pooled(driver) or driver not in pools.used:
+        if (
+            not connection_pools.is_pooled(driver)
+            or driver not in connection_pools.used
+        ):
             return True
         connection, is_reset = self._connection, False
         # If a timeout interrupts the reset, the end of the job finds the driver here.
@@ -207,7 +210,7 @@ class Sessions:
         self._reset = None
         driver = self._open(params)
         max_age = connection.settings_dict["CONN_MAX_AGE"]
-        if self._keep or max_age != 0 or pools.is_pooled(driver):
+        if self._keep or max_age != 0 or connection_pools.is_pooled(driver):
             self._reset = session_reset(connection, driver, params)
             self._params = params
             lifetime = math.inf if max_age is None else max_age or _MAX_AGE

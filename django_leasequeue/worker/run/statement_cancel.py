@@ -27,8 +27,8 @@ from django.db.backends.signals import connection_created
 from django_leasequeue import clock
 from django_leasequeue.db.statement_cancel import cancel_statement, session_id
 from django_leasequeue.exceptions import JobTimeout
+from django_leasequeue.worker.liveness import Paused
 from django_leasequeue.worker.log import logger
-from django_leasequeue.worker.progress import Paused
 from django_leasequeue.worker.threads import call_untraced
 
 # Seconds before an interrupt, in which a short statement, commit or fetch can finish.

@@ -23,14 +23,14 @@ from django_leasequeue import clock
 from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import JobRunAborted, StepRefused
 from django_leasequeue.fields import BrokenJSON
-from django_leasequeue.jobs.changes import LONGEST_STEP
 from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.row_updates import LONGEST_STEP
 from django_leasequeue.jobs.steps import step_names, step_result
 from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.errors import breaks_databases
+from django_leasequeue.worker.liveness import Paused
 from django_leasequeue.worker.log import log_about, logger
-from django_leasequeue.worker.progress import Paused
-from django_leasequeue.worker.run.waits import Waiting, awaited, in_thread, waited
+from django_leasequeue.worker.run.step_waits import Waiting, awaited, in_thread, waited
 
 # Seconds after which a run that waits for the database looks whether it has lost its lease.
 _LOOK_EVERY = 0.2

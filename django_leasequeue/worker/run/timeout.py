@@ -2,7 +2,7 @@
 
 At the deadline the task is interrupted (interrupts.py) and its statements are cancelled
 (statement_cancel.py). If it is still running after the grace period, both are repeated.
-child/time_limits.py decides what a timeout means for the process.
+child/timeout_policy.py decides what a timeout means for the process.
 """
 
 import threading

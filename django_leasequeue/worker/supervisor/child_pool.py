@@ -11,7 +11,7 @@ from dataclasses import replace
 from django_leasequeue import clock
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.supervisor.children import ChildProcess
+from django_leasequeue.worker.supervisor.child_process import ChildProcess
 
 # A drain can't wait for children that never come to work: so many in a row end it.
 _FAILED_STARTS = 5

@@ -24,13 +24,13 @@ from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
-from django_leasequeue.monitoring import runs
+from django_leasequeue.monitoring import run_counts
 from django_leasequeue.outcomes import NAMES, Cancelled, Failed, Outcome, RetryLater
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.child.runs import KilledRun, Run
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.log import log_outcome
-from django_leasequeue.worker.run.outcome import error_entry, failed
+from django_leasequeue.worker.run.outcome_rules import error_entry, failed
 from django_leasequeue.worker.run.statement_cancel import log_cancel_failure
 from django_leasequeue.worker.run.timeout import GRACE
 
@@ -57,7 +57,7 @@ class TimedRun:
     deadline: float
     # Seconds until the job is to run again if this run times out; None if it fails then.
     wait: float | None
-    # Seconds by which the child has postponed the kill: see child/time_limits.py.
+    # Seconds by which the child has postponed the kill: see child/timeout_policy.py.
     postponed: float = 0.0
     # The run's database sessions as (alias, id), all opened before `reported_at`.
     sessions: tuple[tuple[str, int], ...] = ()
@@ -118,11 +118,11 @@ class TimedOutRun:
             return settled.verdict, None
         ended_as, outcome = outcome, Cancelled() if settled.cancelled else outcome
         log_outcome(job, outcome, self.seconds, ended_as)
-        counted = runs.RunStats()
+        counted = run_counts.RunStats()
         counted.add(NAMES[type(outcome)], None, self.seconds)
         # The outcome is stored, so its callbacks must follow whatever becomes of the count.
         with suppress(Error):
-            runs.Report(database, {(job.queue, job.task): counted}).send()
+            run_counts.Report(database, {(job.queue, job.task): counted}).send()
         return settled.verdict, KilledRun(job.id, job.round, outcome, job.identity)
 
     def _cancel_statements(self) -> bool:

@@ -1,0 +1,85 @@
+"""Keep the row of a declared schedule when its task is renamed, or the rename is rolled back.
+
+Old and new code share that one row, so each tick has one job. New code finds the row by the task's
+aliases. Old code doesn't know the new name, so the row records its former task names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any
+
+from django.db.models import QuerySet
+
+from django_leasequeue import db
+from django_leasequeue.schedules import editing, firing
+from django_leasequeue.schedules.firing import FORMER_TASK, former_tasks
+from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.options import TaskOptions
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Schedule
+
+# The columns by which a worker decides what to do with a row.
+COMPARED = ("name", "task", "origin", "enabled", "digest", "seen_at")
+compared_values = attrgetter(*COMPARED)
+
+
+def shared_name(
+    task: TaskOptions, known_by_workers: Collection[Collection[str]]
+) -> str:
+    """Return the task's name, or an alias while a live worker knows the task only by that."""
+    for alias in task.aliases:
+        if any(alias in known and task.name not in known for known in known_by_workers):
+            return alias
+    return task.name
+
+
+def is_for_task(schedule: Schedule, task: TaskOptions) -> bool:
+    """Whether a schedule runs this task, under its current, a former or a later name."""
+    if schedule.task in (task.name, *task.aliases):
+        return True
+    return task.name in former_tasks(schedule) and not registry.find(schedule.task)
+
+
+def rename(rows: QuerySet[Schedule], found: list[Any], name: str, task: str) -> bool:
+    """Merge these rows into one schedule with this name and task, keeping its state.
+
+    `found` has several rows if an earlier release has stored the schedule under both names.
+    Returns False, and changes nothing, if a row is locked or has changed since it was read.
+    """
+    expected = {row.pk: compared_values(row) for row in found}
+    with editing.write_transaction(rows):
+        locked = db.lock_available(db.with_ids(rows, expected).order_by("pk"))
+        if {row.pk: compared_values(row) for row in locked} != expected:
+            return False
+        now = db.database_now(rows.db)
+        current = [row for row in locked if row.enabled] or locked
+        kept, *duplicates = sorted(current, key=attrgetter("created_at", "pk"))
+        former = list(kept.former)
+        for row in current:
+            if row.task != task and row.task not in former_tasks(kept):
+                former.append(FORMER_TASK + row.task)
+        columns = {"name": name, "task": task, "former": former, "seen_at": now}
+        for duplicate in duplicates:
+            columns |= _merge_state(kept, duplicate)
+        # Another worker may have reported the task as unknown.
+        columns |= {"problem": "", "problem_at": None}
+        columns["next_tick"] = firing.next_tick(kept, now)
+        if others := expected.keys() - {kept.pk}:
+            db.delete(db.with_ids(rows, others))
+        db.update_each(rows, {kept.pk: columns})
+    return True
+
+
+def _merge_state(kept: Any, duplicate: Any) -> dict[str, Any]:
+    """Copy a duplicate's pause and later ticks to the kept instance; return the changed columns."""
+    names = []
+    if duplicate.paused_at and not kept.paused_at:
+        names += ["paused_at", "paused_by"]
+    if duplicate.last_tick and duplicate.last_tick > firing.counted_from(kept):
+        names += ["last_tick", "last_job"]
+    for name in names:
+        setattr(kept, name, getattr(duplicate, name))
+    return {name: getattr(kept, name) for name in names}

@@ -1,0 +1,93 @@
+"""Find what is valid in a schedule, but probably does not do what its author meant.
+
+These are warnings rather than errors, because existing schedules must keep running.
+"""
+
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from django.utils.translation import gettext as _
+
+from django_leasequeue.dedup import FLAGS
+from django_leasequeue.schedules.cron import CRON
+
+# The values of each field: second, minute, hour, day of month, month, day of week.
+_RANGES = (range(60), range(60), range(24), range(1, 32), range(1, 13), range(7))
+_STEP = re.compile(r"(?P<start>[^-/]+)(?:-(?P<end>[^/]+))?/(?P<step>[0-9]+)")
+_MONTHS = "JAN FEB MAR APR MAY JUN JUL AUG SEP OCT NOV DEC"
+_WEEKDAYS = "SUN MON TUE WED THU FRI SAT"
+_NUMBERS = {name: number for number, name in enumerate(_MONTHS.split(), 1)} | {
+    name: number for number, name in enumerate(_WEEKDAYS.split())
+}
+# The ranges of days in which each weekday occurs for the first to the fourth time.
+_WEEKS = ("1-7", "8-14", "15-21", "22-28")
+
+
+def schedule_warnings(kind: str, expression: str, options: Any = None) -> list[str]:
+    """Return warnings about a schedule's columns, which need not be valid."""
+    found = list(_cron_warnings(expression)) if kind == CRON else []
+    dedup = options.get("dedup") if isinstance(options, dict) else None
+    if isinstance(dedup, dict):
+        text = _("The dedup option %(name)s is %(value)s, which counts as true.")
+        found += [
+            text % {"name": name, "value": repr(dedup[name])}
+            for name in FLAGS
+            if dedup.get(name) and dedup[name] != 1
+        ]
+    return found
+
+
+def _cron_warnings(expression: str) -> Iterator[str]:
+    fields = expression.upper().split()
+    if len(fields) == 5:
+        fields.insert(0, "0")
+    if len(fields) != 6:
+        return
+    for index, field in enumerate(fields):
+        for term in field.split(","):
+            if text := _step_warning(term, _RANGES[index], is_weekday=index == 5):
+                yield text % {"term": term}
+    second, minute, hour, day, _month, weekday = fields
+    for smaller, larger in ((second, minute), (minute, hour)):
+        if smaller == "*" and re.fullmatch(r"[0-9]+|\*/(?!1$)[0-9]+", larger):
+            text = _(
+                "The * before %(term)s matches every value, so the schedule fires 60 times in "
+                "a row. To fire once, write 0 instead of *."
+            )
+            yield text % {"term": larger}
+    if day in _WEEKS and re.fullmatch("[0-7]|[A-Z]{3}", weekday):
+        text = _(
+            "This fires on each of the days %(days)s and also on every %(weekday)s. For one "
+            "day a month, write * as the day of month and %(nth)s as the day of week."
+        )
+        nth = f"{weekday}#{_WEEKS.index(day) + 1}"
+        yield text % {"days": day, "weekday": weekday, "nth": nth}
+
+
+def _step_warning(term: str, values: range, *, is_weekday: bool) -> str | None:
+    """Return the warning, still to be formatted, for a step that is not the interval it seems."""
+    match = _STEP.fullmatch(term)
+    if match is None or (step := int(match["step"])) <= 1:
+        return None
+    start, end = match["start"], match["end"]
+    if start in ("L", "LW") or (is_weekday and start != "*" and end is None):
+        return _(
+            "The step in %(term)s does not skip weeks or months. For an interval, use every()."
+        )
+    first = values[0] if start == "*" else _number(start)
+    last = values[-1] if end is None else _number(end)
+    is_cycle = end is None or last - first + 1 >= len(values)
+    # A small remainder at the end of a cycle, as with */7, is often intended.
+    max_step = min(last - first, len(values) // 2) if is_cycle else last - first
+    # */60 fires once in 60 minutes, as it says.
+    if step <= max_step or step == len(values):
+        return None
+    return _(
+        "The step in %(term)s is too large for its range: cron restarts the count each time, so "
+        "the ticks do not have that interval. For an interval, use every()."
+    )
+
+
+def _number(text: str) -> int:
+    return int(text) if text.isdecimal() else _NUMBERS.get(text, 0)

@@ -1,0 +1,159 @@
+"""Stores the steps and the progress of running tasks, each in a thread of its own.
+
+These threads have their own connections. So progress is seen before an atomic task commits, a
+task's transactions do not touch its steps, and a coroutine never waits for the database.
+"""
+
+import queue
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any
+
+from django.db import DataError, Error, IntegrityError, connections
+
+from django_leasequeue import clock, db
+from django_leasequeue.jobs.claimed_job import own_row
+from django_leasequeue.models import Job
+from django_leasequeue.worker.child.runs import Run
+from django_leasequeue.worker.database import DatabaseRetry, TimeLimit
+from django_leasequeue.worker.liveness import Watched
+from django_leasequeue.worker.log import logger
+from django_leasequeue.worker.run.steps import StepQuestions, StoreUnavailable
+from django_leasequeue.worker.threads import essential_thread
+
+# Seconds between two rounds of writes.
+_EVERY = 1.0
+
+
+class ProgressWriter:
+    """Stores the newest progress of each run on `database`, at most once a second.
+
+    What was reported in between is skipped, and a failure is only logged, since the next report
+    comes. The last one, if it is not written by the run's end, is stored with the outcome. The
+    thread starts with the first report.
+    """
+
+    def __init__(self, database: str) -> None:
+        self._database, self._bounded = database, TimeLimit(database)
+        self._lock = threading.Lock()
+        self._newest: dict[Run, str] = {}
+        self._has_news, self._closing = threading.Event(), threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def put(self, run: Run, text: str) -> None:
+        """Have a run's progress stored, a JSON text. Never waits."""
+        with self._lock:
+            self._newest[run] = run.job.unstored_progress = text
+            if self._thread is None:
+                self._thread = essential_thread(self._work, name="leasequeue-progress")
+                self._thread.start()
+        self._has_news.set()
+
+    def close(self, seconds: float) -> None:
+        """End the thread. Progress that is not stored by then is stored with the outcomes."""
+        self._closing.set()
+        self._has_news.set()
+        if self._thread is not None:
+            self._thread.join(seconds)
+
+    def _work(self) -> None:
+        try:
+            while True:
+                self._has_news.wait()
+                if self._closing.is_set():
+                    return
+                self._has_news.clear()
+                written_at = clock.now()
+                self._write()
+                self._closing.wait(max(written_at + _EVERY - clock.now(), 0))
+        finally:
+            connections.close_all()
+
+    def _write(self) -> None:
+        with self._lock:
+            newest, self._newest = self._newest, {}
+        for run, text in newest.items():
+            if run.closed:
+                continue
+            try:
+                with self._bounded:
+                    jobs = Job.objects.using(self._database)
+                    is_held = jobs.progress(run.job, text)
+                    # One that is past may still be renewed, by a transaction of the run itself.
+                    is_own = is_held or own_row(jobs, run.job).exists()
+            except Exception as error:
+                logger.debug("Progress is not stored this time: %s", error)
+                connection = connections[self._database]
+                if not db.is_transient(error, connection):
+                    connection.close()
+                continue
+            if is_held:
+                with self._lock:
+                    if run.job.unstored_progress is text:
+                        run.job.unstored_progress = None
+            elif not is_own and not run.closed:
+                run.context.lose("the row says that it is no longer this worker's")
+
+
+class StepStore(StepQuestions):
+    """Reads and records steps in a thread of its own, which starts with the first call.
+
+    A Future fails with StoreUnavailable, caused by the database's error, if the call may work
+    later.
+    """
+
+    def __init__(self, database: str) -> None:
+        self.database = database
+        self._bounded = TimeLimit(database)
+        self._outage = DatabaseRetry("store the steps of jobs", database)
+        self._asked: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        self._lock = threading.Lock()
+        self._thread: threading.Thread | None = None
+
+    def close(self, seconds: float) -> None:
+        """End the thread. The worker no longer waits for runs that still use it."""
+        self._asked.put(None)
+        if self._thread is not None:
+            self._thread.join(seconds)
+
+    def _ask(self, call: Callable[[], Any]) -> Future[Any]:
+        future: Future[Any] = Future()
+        with self._lock:
+            if self._thread is None:
+                self._thread = essential_thread(self._work, name="leasequeue-steps")
+                self._thread.start()
+        self._asked.put((call, future))
+        return future
+
+    def _work(self) -> None:
+        try:
+            while (asked := self._asked.get()) is not None:
+                with Watched():
+                    self._answer(*asked)
+                del asked  # what a step returned is not to be kept until the next
+        finally:
+            connections.close_all()
+
+    def _answer(self, call: Callable[[], Any], future: Future[Any]) -> None:
+        if not future.set_running_or_notify_cancel():
+            return
+        try:
+            with self._bounded:
+                answer = call()
+        except Exception as error:
+            future.set_exception(self._judged(error))
+        else:
+            self._outage.worked()
+            future.set_result(answer)
+
+    def _judged(self, error: Exception) -> Exception:
+        """Return the exception for the run: StoreUnavailable if another try may work."""
+        if not isinstance(error, Error) or isinstance(
+            error, (DataError, IntegrityError)
+        ):
+            return error
+        is_away = self._bounded.is_away(error)
+        again = StoreUnavailable(self._outage.failed(error), is_away)
+        again.__cause__ = error
+        return again

@@ -1,0 +1,150 @@
+"""What a running task says of its progress: guarded, throttled, seen at once."""
+
+import signal
+import uuid
+
+import pytest
+from django.db import connection
+
+from django_leasequeue.managers import JobQuerySet
+from django_leasequeue.models import Job
+from django_leasequeue.states import Status
+from django_leasequeue.worker.child.runs import Run
+from django_leasequeue.worker.run import step_store
+from django_leasequeue.worker.run.step_store import ProgressWriter
+from tests.support.executor import Working
+from tests.support.factories import JobFactory
+from tests.support.helpers import eventually
+from tests.support.job_rows import claim, connection_lost, row, temporary_task
+from tests.support.task_runs import context_of
+from tests.support.tasks import worker_tasks
+from tests.support.workers import SETTINGS, end_leases, with_worker_tasks
+
+TASKS = ["tell_progress", "tell_progress_atomically", "atell_progress"]
+
+
+@pytest.fixture
+def run(transactional_db):
+    JobFactory()
+    [job] = claim()
+    return Run(job, None, context_of(job))
+
+
+@pytest.fixture
+def writer(monkeypatch):
+    monkeypatch.setattr(step_store, "_EVERY", 0.01)
+    made = ProgressWriter("default")
+    yield made
+    made.close(60)
+
+
+def test_it_is_stored(run, writer):
+    writer.put(run, '{"done":1}')
+    eventually(lambda: row(run.job)["progress"] == {"done": 1})
+    writer.put(run, '{"done":2}')
+    eventually(lambda: row(run.job)["progress"] == {"done": 2})
+    assert not run.context.lease_lost
+
+
+def test_the_newest_word_is_written_and_those_between_are_not(run, monkeypatch):
+    monkeypatch.setattr(step_store, "_EVERY", 3600)
+    written, real = [], type(Job.objects.all()).progress
+
+    def progress(self, job, text):
+        written.append(text)
+        return real(self, job, text)
+
+    monkeypatch.setattr(type(Job.objects.all()), "progress", progress)
+    writer = ProgressWriter("default")
+    writer.put(run, "0")
+    eventually(lambda: row(run.job)["progress"] == 0)
+    for number in range(1, 50):
+        writer.put(run, str(number))
+    writer.close(60)
+    assert written == ["0"]
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+def test_that_of_a_job_that_has_ended_is_its_last_word(transactional_db, atomic):
+    """However quickly one word followed the other."""
+
+    def count(context):
+        for done in range(1, 31):
+            context.progress(done, 30)
+
+    working = Working()
+    with temporary_task(count, takes_context=True, atomic=atomic) as task:
+        job = task.dispatch().job
+        working.start_all()
+        assert working.word(job) == "succeeded"
+    working.executor.close(60, 0)
+    assert row(job)["progress"] == {"done": 30, "total": 30, "text": ""}
+
+
+def test_a_run_that_lost_its_lease_is_told(run, writer):
+    Job.objects.filter(pk=run.job.id).update(processing_token=uuid.uuid4(), claims=2)
+    writer.put(run, "1")
+    eventually(lambda: run.context.lease_lost)
+    assert row(run.job)["progress"] is None
+
+
+def test_a_run_whose_lease_is_past_but_its_own_is_not_told(run, writer, monkeypatch):
+    """Its own transaction may keep that from being renewed, and renews it at its end."""
+    asked, real = [], JobQuerySet.progress
+
+    def progress(self, job, text):
+        asked.append(text)
+        return real(self, job, text)
+
+    monkeypatch.setattr(JobQuerySet, "progress", progress)
+    end_leases(Job.objects.all())
+    for text in (
+        "1",
+        "2",
+    ):  # once the second is asked for, the first has had its answer
+        writer.put(run, text)
+        eventually(lambda text=text: text in asked)
+    assert not run.context.lease_lost
+    assert run.job.unstored_progress == "2"
+
+
+def test_of_a_run_that_has_ended_nothing_is_written(run, writer):
+    run.closed = True
+    writer.put(run, "1")
+    writer.close(60)
+    assert row(run.job)["progress"] is None
+    assert not run.context.lease_lost
+
+
+def test_a_failure_is_no_matter(run, writer, monkeypatch):
+    real, errors = type(Job.objects.all()).progress, [connection_lost()]
+
+    def progress(self, job, text):
+        if errors:
+            raise errors.pop()
+        return real(self, job, text)
+
+    monkeypatch.setattr(type(Job.objects.all()), "progress", progress)
+    writer.put(run, "1")
+    eventually(lambda: not errors)
+    writer.put(run, "2")
+    eventually(lambda: row(run.job)["progress"] == 2)
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+@pytest.mark.parametrize("name", TASKS)
+def test_it_is_seen_while_the_task_runs(worker_process, announcement, name):
+    """Of an atomic task too, whose own writes no other connection sees yet."""
+    if "atomically" in name and connection.vendor == "sqlite":
+        pytest.skip("nothing can be written beside it")
+    with with_worker_tasks():
+        job = getattr(worker_tasks, name).dispatch(announcement.path).job
+    process = worker_process(settings=SETTINGS)
+    announcement.wait()
+    told = {"done": 50, "total": 100, "text": "half"}
+    eventually(lambda: row(job)["progress"] == told)
+    announcement.release()
+    eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
+    assert row(job)["progress"] == told
+    process.send(signal.SIGTERM)
+    assert process.wait() == 0

@@ -1,0 +1,291 @@
+"""child.timeout_policy: when a process retires after a timeout, and postpones its kill."""
+
+import asyncio
+import contextlib
+import inspect
+import operator
+import threading
+from functools import partial
+from queue import SimpleQueue
+from types import SimpleNamespace
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.db import transaction
+
+from django_leasequeue import clock
+from django_leasequeue.exceptions import JobTimeout
+from django_leasequeue.states import Status
+from django_leasequeue.worker.child import timeout_policy
+from django_leasequeue.worker.child.timeout_policy import MAX_POSTPONEMENT
+from django_leasequeue.worker.drain import DrainProgress
+from django_leasequeue.worker.run import timeout
+from django_leasequeue.worker.run.timeout import GRACE
+from django_leasequeue.worker.supervisor.child_pool import (
+    MAX_RETIRED_AFTER_TIMEOUTS,
+    ChildPlace,
+)
+from django_leasequeue.worker.supervisor.supervisor import Supervisor
+from tests.models import Effect
+from tests.support.executor import Working
+from tests.support.factories import JobFactory
+from tests.support.helpers import DEADLINE, eventually
+from tests.support.job_rows import row, temporary_task
+from tests.support.workers import options as worker_options
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+class Timer:
+    def __init__(self, check):
+        self.check = check
+
+
+class Child(Working):
+    """An executor under a pretended supervisor, whose jobs time out when the test says so."""
+
+    is_supervised = True
+
+    def __init__(self, stack, **given):
+        super().__init__(**given)
+        self._stack, self.postponed, self.finish = stack, {}, threading.Event()
+        self.ready, self.blocker = SimpleQueue(), SimpleQueue()
+
+    def began(self, job, task, deadline):
+        def update(postponed, sessions):
+            self.postponed[job.id] = postponed
+
+        return update if self.is_supervised else None
+
+    def start(self, function, **options):
+        """Start a job of this task, and return its run once the task is ready."""
+        name = f"toy.{len(self.running)}"
+
+        def task():
+            return function()
+
+        async def atask():
+            return await function()
+
+        made = atask if inspect.iscoroutinefunction(function) else task
+        self._stack.enter_context(temporary_task(made, name=name, **options))
+        job = JobFactory(task=name, args=[])
+        self.start_all()
+        self.ready.get(timeout=DEADLINE)
+        return next(run for run in self.running.unfinished() if run.job.id == job.id)
+
+    def time_out(self, run, seconds_ago=0.0):
+        run.context.limit.deadline = clock.now() - seconds_ago
+        self.executor.time_limits.deadlines.add(run.context.limit, 0.0)
+
+    def postponement(self, run, overdue):
+        """Return by how long the kill is postponed once the run is so far past its deadline."""
+        limit = run.context.limit
+        if not limit.was_interrupted:
+            self.time_out(run)
+            eventually(lambda: limit.was_interrupted)
+        self.time_out(run, overdue)
+        eventually(lambda: limit._postpone_at > overdue)
+        # The deadline thread takes one timer at a time, so the report precedes this one.
+        done = threading.Event()
+        self.executor.time_limits.deadlines.add(Timer(done.set), 0.0)
+        assert done.wait(DEADLINE)
+        return self.postponed.get(run.job.id, 0.0)
+
+    # Tasks.
+
+    def run_python(self):
+        self.ready.put(True)
+        eventually(self.finish.is_set)
+
+    def wait_in_c(self):
+        # One C call reports the start and waits, so no exception can arrive in between.
+        list(map(operator.call, [partial(self.ready.put, True), self.blocker.get]))
+
+    async def wait_in_loop(self):
+        self.ready.put(True)
+        await asyncio.to_thread(self.finish.wait, DEADLINE)
+
+
+@pytest.fixture
+def child(monkeypatch):
+    monkeypatch.setattr(timeout, "_POLL_INTERVAL", 0.005)
+    # Only the test moves a run from one stage to the next, however slow the machine is.
+    monkeypatch.setattr(timeout, "GRACE", 3600.0)
+    monkeypatch.setattr(timeout_policy, "_POSTPONE_INTERVAL", 0.001)
+    with contextlib.ExitStack() as stack:
+        made = Child(stack, threads=2, async_tasks=2)
+        yield made
+        made.finish.set()
+        for _ in range(2):
+            made.blocker.put(None)
+        eventually(lambda: not len(made.running))
+        made.executor.close(DEADLINE, 0)
+
+
+# --- Retiring
+
+
+def test_an_interrupt_retires_the_process_and_releases_unstarted_jobs(child):
+    timed = child.start(child.run_python, timeout=3600)
+    other = child.start(child.run_python)
+    waiting = JobFactory(task=other.job.task, args=[])
+    child.start_all()
+    child.time_out(timed)
+    assert (child.word(timed.job), child.word(waiting)) == ("failed", "given back")
+    assert child.stop.retires == f"job {timed.job.id} was interrupted at its timeout"
+    assert not child.stop.asked
+    assert (row(waiting)["status"], row(waiting)["attempts"]) == (Status.PENDING, 0)
+    child.finish.set()
+    assert child.word(other.job) == "succeeded"
+
+
+def test_a_cancelled_coroutine_does_not_retire_the_process(child, monkeypatch):
+    monkeypatch.setattr(timeout_policy, "GRACE", 3600.0)
+    timed = child.start(child.wait_in_loop, timeout=3600)
+    child.time_out(timed)
+    assert child.word(timed.job) == "failed"
+    assert not child.stop.retires
+
+
+def test_without_a_supervisor_the_process_warns_and_goes_on(child, caplog):
+    child.is_supervised = False
+    timed = child.start(child.run_python, timeout=3600)
+    child.time_out(timed)
+    assert child.word(timed.job) == "failed"
+    eventually(lambda: "no supervisor to replace this process" in caplog.text)
+    assert not child.stop.retires
+    child.start(child.run_python)
+
+
+@pytest.mark.parametrize(
+    ("after_timeout", "most"), [(True, MAX_RETIRED_AFTER_TIMEOUTS), (False, 1)]
+)
+def test_a_place_has_a_limited_number_of_retired_children(after_timeout, most):
+    place = ChildPlace(1, None)
+    for _ in range(20):
+        place.child = SimpleNamespace(
+            is_retiring=True, retires_after_timeout=after_timeout
+        )
+        if place.may_retire:
+            place.retire()
+    assert len(place.retired) == most
+
+
+def retiring_child(after_timeout):
+    return SimpleNamespace(
+        number=1, name="a", pid=1, is_retiring=True, retires_after_timeout=after_timeout
+    )
+
+
+@pytest.fixture
+def supervisor():
+    made = Supervisor(worker_options(), DrainProgress())
+    yield made
+    made._wakeup.close()
+    made._selector.close()
+
+
+def test_a_child_that_cannot_be_replaced_yet_is_logged(supervisor, caplog):
+    place = ChildPlace(1, None)
+    for _ in range(MAX_RETIRED_AFTER_TIMEOUTS + 1):
+        assert "is not replaced yet" not in caplog.text
+        place.child = retiring_child(after_timeout=True)
+        supervisor._retire(place, place.child)
+    eventually(lambda: "is not replaced yet" in caplog.text)
+
+
+def test_timeouts_do_not_keep_max_jobs_from_replacing_a_child():
+    place = ChildPlace(1, None)
+    place.retired = [retiring_child(after_timeout=True)]
+    place.child = retiring_child(after_timeout=False)
+    assert place.may_retire
+
+
+def test_the_next_solo_child_starts_only_after_the_retiring_one(supervisor):
+    place = ChildPlace(2, None, is_solo=True)
+    place.child = retiring_child(after_timeout=True)
+    supervisor._retire(place, place.child)
+    assert place.start_at is None
+    place.child = None
+    place.vacated(is_stopping=False)
+    assert place.start_at is not None
+
+
+# --- Postponing the kill
+
+
+def test_a_run_alone_in_a_c_call_is_killed_on_time(child):
+    timed = child.start(child.wait_in_c, timeout=3600)
+    assert child.postponement(timed, 3) == 0
+
+
+def test_a_run_that_caught_its_timeout_gets_a_second_grace_period(child):
+    caught = threading.Event()
+
+    def catch():
+        with contextlib.suppress(JobTimeout):
+            child.run_python()
+        caught.set()
+        child.finish.wait(DEADLINE)
+
+    timed = child.start(catch, timeout=3600)
+    child.time_out(timed)
+    assert caught.wait(DEADLINE)
+    assert child.postponement(timed, 20) == GRACE
+
+
+def test_other_jobs_postpone_the_kill_until_they_have_finished(child):
+    timed = child.start(child.wait_in_c, timeout=3600)
+    other = child.start(child.run_python)
+    assert child.postponement(timed, 20) >= 20
+    child.finish.set()
+    assert child.word(other.job) == "succeeded"
+    assert child.postponement(timed, 200) < 200
+
+
+def test_other_jobs_do_not_postpone_the_kill_for_ever(child):
+    timed = child.start(child.wait_in_c, timeout=3600)
+    child.start(child.run_python)
+    assert child.postponement(timed, MAX_POSTPONEMENT + 1) < MAX_POSTPONEMENT
+
+
+def test_stuck_runs_do_not_wait_for_each_other(child):
+    runs = [child.start(child.wait_in_c, timeout=3600) for _ in range(2)]
+    child.postponement(runs[0], 3)
+    assert child.postponement(runs[1], 200) < 200
+
+
+def test_a_run_with_an_open_transaction_is_killed_on_time(child):
+    def hold_locks():
+        with transaction.atomic():
+            Effect.objects.count()
+            child.wait_in_c()
+
+    child.start(child.run_python)
+    timed = child.start(hold_locks, timeout=3600)
+    assert child.postponement(timed, 20) == 0
+
+
+def test_coroutines_of_a_blocked_event_loop_do_not_postpone_the_kill(child):
+    async def block():
+        child.wait_in_c()
+
+    child.start(child.wait_in_loop)
+    timed = child.start(block, timeout=3600)
+    assert child.postponement(timed, 20) == 0
+    assert child.stop.retires == f"job {timed.job.id} did not stop at its timeout"
+
+
+def test_a_sync_call_that_outlasts_its_coroutine_is_still_to_be_killed(child):
+    ended = []
+    child.ended = ended.append
+
+    async def call_sync():
+        await sync_to_async(child.wait_in_c)()
+
+    timed = child.start(call_sync, timeout=3600)
+    child.time_out(timed)
+    eventually(lambda: timed.context.limit.is_exceeded)
+    assert child.postponement(timed, 20) == GRACE
+    assert not ended

@@ -1,0 +1,42 @@
+"""worker.supervisor.child_process: which children have grown too large."""
+
+import os
+from types import SimpleNamespace
+
+from django_leasequeue.worker.supervisor import child_process as children_module
+from django_leasequeue.worker.supervisor.child_process import (
+    ChildProcess,
+    resident_memory,
+    tells_memory,
+)
+
+MIB = 1024 * 1024
+
+
+def is_too_large(pid, *, has_finished=True):
+    child = SimpleNamespace(pid=pid, has_finished=has_finished)
+    return ChildProcess.is_too_large(child, 100)
+
+
+def test_those_that_have_run_a_job(monkeypatch):
+    sizes = {1: 101, 2: 89, 3: 500}
+    monkeypatch.setattr(
+        children_module, "resident_memory", lambda pid: sizes[pid] * MIB
+    )
+    assert is_too_large(1)
+    assert not is_too_large(2)
+    assert not is_too_large(3, has_finished=False)
+
+
+def test_from_which_part_of_the_limit_on_differs(monkeypatch):
+    """Children that grow alike are replaced one after the other; each at one size."""
+    monkeypatch.setattr(children_module, "resident_memory", lambda pid: 95 * MIB)
+    found = [[pid for pid in range(1000, 1100) if is_too_large(pid)] for _ in range(2)]
+    assert found[0] == found[1]
+    assert 20 < len(found[0]) < 80
+
+
+def test_what_the_system_tells():
+    assert tells_memory()
+    assert 5 * MIB < resident_memory(os.getpid()) < 8000 * MIB
+    assert resident_memory(2**30) == 0

@@ -1,0 +1,29 @@
+"""connection_pools: this version of Django accepts the options that it gives to a pool."""
+
+from unittest import mock
+
+import pytest
+from django.db import connections
+
+from django_leasequeue.worker.run import connection_pools
+
+
+@pytest.mark.parametrize("pool", [True, {"max_size": 8}])
+def test_a_pool_is_made_that_tests_its_connections(pool):
+    pytest.importorskip("psycopg_pool")
+    given = {
+        **connections.settings["default"],
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": "shop",
+        "CONN_MAX_AGE": 0,
+        "CONN_HEALTH_CHECKS": False,
+        "OPTIONS": {"pool": pool},
+    }
+    with mock.patch.dict(connections.settings, {"pooled": given}):
+        connection_pools.check_pools(lambda since: True)
+        pooled = connections["pooled"]
+        try:
+            assert pooled.pool._check is not None
+        finally:
+            pooled._connection_pools.pop("pooled", None)
+            del connections["pooled"]
