@@ -275,8 +275,7 @@ class SearchedRange:
         found: set[int] = set()
         ids = rows.order_by(self.where.order).values_list("pk", flat=True)
         if self.near is not None:
-            with db.force_index(rows):
-                found.update(self.near.of(ids)[: most + 1])
+            found.update(self.near.of(db.force_index(ids))[: most + 1])
         if len(found) <= most:
             found.update(self.sure)
             if self.indexed:
@@ -314,8 +313,7 @@ def of_indexed(
 def next_to(jobs: QuerySet[Job], where: Range, count: int) -> tuple[Range, int | None]:
     """Return the first `count` jobs of a range, and the last of them; None if these are all."""
     bounded = where.of(jobs).order_by(where.order).values_list("pk", flat=True)
-    with db.force_index(jobs):
-        ends = list(bounded[count - 1 : count + 1])
+    ends = list(db.force_index(bounded)[count - 1 : count + 1])
     if len(ends) < 2:
         return where, None
     last = ends[0]
@@ -354,8 +352,8 @@ def by_index(jobs: QuerySet[Job], wanted: Wanted, where: Range) -> list[Indexed]
     if wanted.schedule is not None:
         ticks = jobs.filter(schedule=wanted.schedule)
         ticks = ticks.order_by("tick" if where.oldest_first else "-tick")
-        with db.force_index(jobs, "leasequeue_tick"):
-            made = {*ticks.values_list("pk", flat=True)[: base.MOST + 1]}
+        ticks = db.force_index(ticks, "leasequeue_tick")
+        made = {*ticks.values_list("pk", flat=True)[: base.MOST + 1]}
         is_sure = wanted == Wanted(schedule=wanted.schedule)
         return [Indexed(made, is_sure, len(made) <= base.MOST)]
     if wanted == Wanted():
@@ -402,8 +400,8 @@ def _pending(jobs: QuerySet[Job], wanted: Wanted) -> Iterator[Indexed]:
         blocked__in=(Blocked.NO_BUT_LIMITED, Blocked.AWAITS_TURN),
     )
     # MySQL has limited jobs in the claim index; the others have an index of them.
-    with db.force_index(jobs, "leasequeue_claim"):
-        found = {*limited.values_list("pk", flat=True)[: base.MOST + 1]}
+    limited = db.force_index(limited, "leasequeue_claim")
+    found = {*limited.values_list("pk", flat=True)[: base.MOST + 1]}
     yield Indexed(found, of_any, len(found) <= base.MOST)
     if wanted.state != State.BLOCKED:
         names = queues(jobs) if wanted.queue is None else [wanted.queue]

@@ -103,10 +103,8 @@ class WorkerAdmin(ReadOnlyAdmin):
                 processing_until__isnull=False,
                 worker=worker.name,
             ).order_by("processing_until", "id")
-            with db.force_index(rows, "leasequeue_lease"):
-                jobs = list(
-                    held.values_list("pk", "task", "queue", "last_attempted_at")
-                )
+            held = db.force_index(held, "leasequeue_lease")
+            jobs = list(held.values_list("pk", "task", "queue", "last_attempted_at"))
             now = worker.read_at
             jobs.sort(key=lambda job: (job[3] or now, job[0]))
             context["jobs_url"] = url

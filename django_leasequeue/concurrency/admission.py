@@ -273,12 +273,9 @@ class Admission:
         heads = slots.filter(key__in=sorted(held)).annotate(
             head=first_waiting(self._rows, "pk")
         )
-        with db.force_index(self._rows, INDEX):
-            waited = {
-                key
-                for key, head in heads.values_list("key", "head")
-                if head is not None
-            }
+        waited = {
+            key for key, head in heads.values_list("key", "head") if head is not None
+        }
         for key, (holders, was_woken) in held.items():
             still = [holder for holder in read_holders(holders) if holder in live]
             self._locked[key] = _KeySlots(still, key in waited, was_woken)
@@ -293,9 +290,9 @@ class Admission:
                 queue=job.queue,
                 run_at__lte=db.DatabaseNow(),
             ).order_by(*CLAIM_ORDER)
-            with db.force_index(self._rows, INDEX):
-                place = heads.values_list("priority", db.SortableTime("run_at"), "pk")
-                head = place.first()
+            heads = db.force_index(heads, INDEX)
+            place = heads.values_list("priority", db.SortableTime("run_at"), "pk")
+            head = place.first()
             if head is None or claim_sort_key(*head) >= job.sort_key:
                 break
             if not wake(self._rows, [head[2]]):
@@ -319,7 +316,7 @@ class Admission:
             output_field=TextField(),
         )
         table = slots_of(self._rows)
-        with db.force_index(table):
+        with db.force_index_in_writes(table):
             table.filter(key__in=sorted(changed)).update(
                 holders=holders, used_at=db.DatabaseNow(), called_at=None
             )

@@ -344,8 +344,8 @@ class Lines:
     def _read(self, line: _Line, most: int, **queues: str) -> list[tuple[str, _Place]]:
         places = self._places.filter(line=line.pk, **queues)
         places = places.order_by(*ORDER)
-        with db.force_index(places, INDEX):
-            found = list(places.values_list("queue", *_Place._fields)[:most])
+        places = db.force_index(places, INDEX)
+        found = list(places.values_list("queue", *_Place._fields)[:most])
         return [(queue, _Place(*place)) for queue, *place in found]
 
     def _leave(self, line: _Line, job: db.ClaimedRow) -> bool:

@@ -124,6 +124,7 @@ def first_waiting(
     In the order of the index. All its columns are named, or MySQL would sort.
     """
     waiting = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key=OuterRef("key"))
+    waiting = db.force_index(waiting, INDEX)
     ordered = waiting.order_by("blocked", "concurrency_key", "queue", *CLAIM_ORDER)
     return Subquery((ordered.reverse() if last else ordered).values_list(column)[:1])
 
@@ -188,10 +189,9 @@ def wake_for_free_slots(rows: QuerySet[Job], which: Q, *, stamp: bool = False) -
         first_queue=first_waiting(rows, "queue"),
         last_queue=first_waiting(rows, "queue", last=True),
     )
-    with db.force_index(rows, INDEX):
-        known = list(
-            asked.values_list("key", "holders", "limit", "first_queue", "last_queue")
-        )
+    known = list(
+        asked.values_list("key", "holders", "limit", "first_queue", "last_queue")
+    )
     found = [one for one in known if one[2] is not None]
     if not found:
         return
@@ -223,7 +223,7 @@ def _stamp(rows: QuerySet[Job], which: Q, keys: set[str]) -> set[str]:
         mine = slots.filter(which, key__in=sorted(keys)).order_by("key")
         free = set(db.lock_available(mine.values_list("key", flat=True)))
         if free:
-            with db.force_index(slots):
+            with db.force_index_in_writes(slots):
                 slots.filter(key__in=sorted(free)).update(called_at=db.DatabaseNow())
     return free
 
@@ -240,10 +240,9 @@ def _wake_by_key(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
         first_queue=first_waiting(rows, "queue"),
         last_queue=first_waiting(rows, "queue", last=True),
     )
-    with db.force_index(rows, INDEX):
-        named = list(
-            found.values_list("key", "head", "first_queue", "last_queue", "in_lines")
-        )
+    named = list(
+        found.values_list("key", "head", "first_queue", "last_queue", "in_lines")
+    )
     if any(in_lines for *_, in_lines in named):
         make_lines_due(rows, counts)
     several: set[str] = set()
@@ -287,8 +286,8 @@ def _next_of_queues(rows: QuerySet[Job], key: str) -> Iterator[tuple[str, int]]:
     queue = ""
     while True:
         beyond = waiting.filter(queue__gt=queue).order_by("queue", *CLAIM_ORDER)
-        with db.force_index(rows, INDEX):
-            found = beyond.values_list("queue", _LIMIT).first()
+        beyond = db.force_index(beyond, INDEX)
+        found = beyond.values_list("queue", _LIMIT).first()
         if found is None:
             return
         queue = found[0]
@@ -357,8 +356,8 @@ def _without_slots(
         beyond = waiting.filter(concurrency_key__gt=start)
         if last:
             beyond = beyond.filter(concurrency_key__lte=last)
-        with db.force_index(rows, INDEX):
-            some = list(beyond.values_list("concurrency_key", flat=True)[:KEYS])
+        beyond = db.force_index(beyond, INDEX)
+        some = list(beyond.values_list("concurrency_key", flat=True)[:KEYS])
         found.update(key for key in some if key is not None)
         if len(some) < KEYS:
             break
@@ -395,8 +394,7 @@ def prune(rows: QuerySet[Job]) -> int:
             .order_by("used_at")
         )
         old = old.filter(head__isnull=True)
-        with db.force_index(rows, INDEX):
-            keys = list(old.values_list("key", flat=True)[:KEYS])
+        keys = list(old.values_list("key", flat=True)[:KEYS])
         removed += db.retry_transient(rows.db, RERUN_FOR, _prune, rows, keys, unused)
         if len(keys) < KEYS:
             return removed
@@ -409,6 +407,6 @@ def _prune(rows: QuerySet[Job], keys: list[str], unused: Q) -> int:
         held = dict(db.lock_available(mine.values_list("key", "holders")))
         live = still_running(rows, held.values(), locking=True)
         dead = [key for key in held if live.isdisjoint(read_holders(held[key]))]
-        with db.force_index(slots):
+        with db.force_index_in_writes(slots):
             slots.filter(key__in=[*held.keys() - dead]).update(used_at=db.DatabaseNow())
         return db.delete(slots.filter(key__in=dead)) if dead else 0

@@ -35,6 +35,7 @@ from django_leasequeue.db.errors import (
     saying_what_to_migrate,
     try_to_connect,
 )
+from django_leasequeue.db.index_hints import force_index, force_index_in_writes
 from django_leasequeue.db.inserts import (
     bulk_insert_returns_ids,
     can_update_in_order,
@@ -52,7 +53,6 @@ from django_leasequeue.db.locks import (
     apart_if_refused,
     around_refusals,
     but_for,
-    force_index,
     has_row_locks,
     keeps_others_out,
     lock_available,

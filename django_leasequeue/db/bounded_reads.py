@@ -13,8 +13,10 @@ from typing import Any
 from django.db import connections, transaction
 from django.db.models import Expression, Model, OuterRef, QuerySet, Subquery
 
+from django_leasequeue.db.index_hints import force_index
 from django_leasequeue.db.meta import get_column
 from django_leasequeue.db.timestamps import read_time, stored_time
+from django_leasequeue.private_api.querysets import with_table_hint
 from django_leasequeue.states import Status
 
 # Parts of one statement: SQLite takes no more than 500.
@@ -101,15 +103,14 @@ def _read_ranges(
     """Yield the place in `wheres` of each range, and what is `selected` of its `column`."""
     connection = connections[rows.db]
     quote = connection.ops.quote_name
-    table = quote(rows.model._meta.db_table)
     [found] = [one for one in rows.model._meta.indexes if one.name == index]
-    # MySQL has limited jobs in the claim index.
-    on_mysql = "leasequeue_claim" if index == "leasequeue_limited" else index
-    forced = {
-        "mysql": f"{table} FORCE INDEX ({on_mysql})",
-        "sqlite": f"{table} INDEXED BY {index}",
-    }.get(connection.vendor, table)
-    if forced == table:
+    if connection.vendor == "mysql":
+        # MySQL has limited jobs in the claim index.
+        on_mysql = "leasequeue_claim" if index == "leasequeue_limited" else index
+        rows = force_index(rows, on_mysql)
+    elif connection.vendor == "sqlite":
+        rows = with_table_hint(rows, f"INDEXED BY {index}")
+    else:
         # The full order makes the index the only cheap way; MariaDB would sort.
         order = order or found.fields
     # Written into the SQL: SQLite uses a partial index only where its condition is no parameter.
@@ -123,7 +124,6 @@ def _read_ranges(
             one = rows.filter(**where).extra(where=literal).order_by(*order)
             one = one.values_list(column)[:limit]
             sql, values = one.query.get_compiler(using=rows.db).as_sql()
-            sql = sql.replace(f" FROM {table} ", f" FROM {forced} ", 1)
             parts.append(f"SELECT {number}, {selected} FROM ({sql}) part")
             params.extend(values)
         with connection.cursor() as cursor:

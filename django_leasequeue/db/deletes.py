@@ -38,8 +38,8 @@ from django_leasequeue.db.errors import (
     is_transient,
     retry_if,
 )
+from django_leasequeue.db.index_hints import force_index, force_index_in_writes
 from django_leasequeue.db.locks import (
-    force_index,
     lock_available,
     lock_dedup_entries,
     with_ids,
@@ -136,10 +136,10 @@ def _delete_as_django_does(rows: QuerySet[Job]) -> None:
         # Other models' rows are looked for by the key, so the rest need not be read.
         rows = rows.only("pk")
     with ExitStack() as ways:
-        ways.enter_context(force_index(rows))
+        ways.enter_context(force_index_in_writes(rows))
         for theirs, _, index in _belongings(rows):
-            ways.enter_context(force_index(theirs, index))
-        rows.delete()
+            ways.enter_context(force_index_in_writes(theirs, index))
+        force_index(rows).delete()
 
 
 def delete(rows: QuerySet[Model]) -> int:
@@ -147,7 +147,7 @@ def delete(rows: QuerySet[Model]) -> int:
 
     Only where no other app has a say. What belongs to them is left: see delete_leftovers.
     """
-    with force_index(rows):
+    with force_index_in_writes(rows):
         return rows._raw_delete(rows.db)
 
 
@@ -187,7 +187,7 @@ def delete_leftovers(rows: QuerySet[Job], ids: Iterable[int], but: str = "") -> 
             continue
         gone = ~Exists(rows.model._base_manager.filter(pk=OuterRef(column)))
         left = theirs.filter(gone, **{f"{column}__in": sorted(ids)})
-        with force_index(theirs, index):
+        with force_index_in_writes(theirs, index):
             left._raw_delete(rows.db)
 
 

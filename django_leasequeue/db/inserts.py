@@ -17,7 +17,7 @@ from django.db.models import DEFERRED, Model, QuerySet, Value
 from django.db.models.base import ModelState
 from django.db.models.signals import post_init, pre_init
 
-from django_leasequeue.db.locks import force_index
+from django_leasequeue.db.index_hints import force_index, force_index_in_writes
 from django_leasequeue.db.meta import get_column, get_field
 from django_leasequeue.db.timestamps import read_time
 from django_leasequeue.db.transactions import is_read_committed
@@ -394,7 +394,7 @@ def insert_from(rows: QuerySet[Model], source: Any, new: dict[str, Any]) -> int:
         if not hasattr(value, "resolve_expression"):
             value = Value(value, output_field=field)
         values[f"new_{name}"] = value
-    found = source.order_by().annotate(**values).values_list(*values)
+    found = force_index(source).order_by().annotate(**values).values_list(*values)
     sql, params = found.query.get_compiler(connection=connection).as_sql()
     lock = ""
     if features.has_select_for_update:
@@ -402,7 +402,7 @@ def insert_from(rows: QuerySet[Model], source: Any, new: dict[str, Any]) -> int:
         lock = " " + connection.ops.for_update_sql(skip_locked=skip)
     table = quote(rows.model._meta.db_table)
     insert = f"INSERT INTO {table} ({', '.join(columns)}) {sql}{lock}"
-    with force_index(source), connection.cursor() as cursor:
+    with connection.cursor() as cursor:
         cursor.execute(insert, params)
         return cursor.rowcount
 
@@ -451,7 +451,7 @@ def update_in_order(
 
     So that two callers that write the same unique values do so in one order.
     """
-    with force_index(rows):
+    with force_index_in_writes(rows):
         rows.filter(pk__in=ids).order_by(*order).update(**columns)
 
 

@@ -16,7 +16,6 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.core.exceptions import EmptyResultSet
@@ -32,6 +31,7 @@ from django_leasequeue.db.errors import (
     is_refusal,
     is_transient,
 )
+from django_leasequeue.db.index_hints import force_index, force_index_in_writes
 from django_leasequeue.db.meta import get_column, get_field
 from django_leasequeue.db.transactions import (
     is_read_committed,
@@ -94,8 +94,7 @@ def lock_rows(rows: QuerySet[Model, T]) -> list[T]:
     rows = rows.order_by("pk")
     if has_row_locks(rows):
         rows = rows.select_for_update()
-    with force_index(rows):
-        return list(rows)
+    return list(force_index(rows))
 
 
 def lock_available(rows: QuerySet[Model, T], through: str = "PRIMARY") -> list[T]:
@@ -115,8 +114,7 @@ def lock_available(rows: QuerySet[Model, T], through: str = "PRIMARY") -> list[T
     rows = rows.select_for_update(
         skip_locked=features.has_select_for_update_skip_locked
     )
-    with force_index(rows, through):
-        return list(rows)
+    return list(force_index(rows, through))
 
 
 def lock_if_unchanged(
@@ -136,8 +134,7 @@ def lock_if_unchanged(
     pause = 0.002
     while clock.now() < deadline:
         try:
-            with force_index(rows):
-                return list(found.select_for_update(nowait=True))
+            return list(force_index(found).select_for_update(nowait=True))
         except DatabaseError as error:
             if not is_lock_wait(error, connection):
                 raise
@@ -209,7 +206,7 @@ class _FoundByKey(QuerySet[M]):
     """Rows named by primary key, whose update() finds them by it."""
 
     def update(self, **changes: Any) -> int:
-        with force_index(self):
+        with force_index_in_writes(self):
             return super().update(**changes)
 
 
@@ -247,74 +244,6 @@ def without_index(condition: Q, *, using: str) -> Any:
     if not condition or transaction.get_connection(using).vendor == "postgresql":
         return condition
     return Exact(Case(When(condition, then=Value(1)), default=Value(0)), 1)
-
-
-@contextmanager
-def force_index(
-    rows: QuerySet[Model, object], index: str = "PRIMARY"
-) -> Iterator[None]:
-    """Let selects, updates and deletes of the rows' table go through this index.
-
-    On MySQL and MariaDB. Of a small table their planner would rather read every row, and a
-    statement that locks would wait for rows that it does not mean.
-    """
-    connection = transaction.get_connection(rows.db)
-    if connection.vendor != "mysql":
-        yield
-        return
-    wrapper = partial(_force_index, rows, index)
-    # As the first wrapper, so that it rewrites Django's own text, and the project's see the result.
-    connection.execute_wrappers.insert(0, wrapper)
-    try:
-        yield
-    finally:
-        connection.execute_wrappers.remove(wrapper)
-
-
-def _force_index(
-    rows: QuerySet[Model, object],
-    index: str,
-    execute: Callable[..., Any],
-    sql: str,
-    params: Any,
-    many: bool,
-    context: Any,
-) -> Any:
-    return execute(through_index(rows, index, sql), params, many, context)
-
-
-def through_index(rows: QuerySet[Model, object], index: str, sql: str) -> str:
-    """Return a statement for MySQL or MariaDB with the hint that makes it use the index.
-
-    If it reads the table in subqueries of another one, the hint goes into these.
-    """
-    connection = transaction.get_connection(rows.db)
-    table = connection.ops.quote_name(rows.model._meta.db_table)
-    # Django quotes the alias from 6.1 on.
-    for alias in ("U0", connection.ops.quote_name("U0")):
-        inside = f" FROM {table} {alias} "
-        if inside in sql:
-            return sql.replace(inside, f"{inside}FORCE INDEX ({index}) ")
-    delete = f"DELETE FROM {table} WHERE "
-    if delete in sql:
-        # Only a DELETE in the form for several tables takes the hint. It keeps to it only if it
-        # reads a column that the index lacks: else it would rather go through the whole index.
-        column = f"{table}.{connection.ops.quote_name(_last_small_column(rows.model))}"
-        hinted = f"DELETE {table} FROM {table} FORCE INDEX ({index}) WHERE "
-        return sql.replace(delete, f"{hinted}{column} <=> {column} AND ", 1)
-    for words in (f" FROM {table} ", f"UPDATE {table} "):
-        sql = sql.replace(words, f"{words}FORCE INDEX ({index}) ", 1)
-    return sql
-
-
-def _last_small_column(model: type[models.Model]) -> str:
-    """Return a column that is in no index through which rows of the model are deleted."""
-    small = [
-        str(field.column)
-        for field in model._meta.concrete_fields
-        if not isinstance(field, models.TextField)  # which may lie beside the row
-    ]
-    return small[-1]
 
 
 def reads_are_fresh(connection: Any) -> bool:

@@ -96,8 +96,8 @@ def _first_stretch(
 ) -> _Stretch | None:
     # With the index's full order, no other plan is cheaper.
     heads = finished.order_by(*order, "finished_at", "id").annotate(now=NOW)
-    with db.force_index(finished, _INDEX):
-        found = list(heads.values_list("queue", "task", "now")[:1])
+    heads = db.force_index(heads, _INDEX)
+    found = list(heads.values_list("queue", "task", "now")[:1])
     return _Stretch(status, *found[0]) if found else None
 
 
@@ -113,9 +113,9 @@ def _bound(rows: QuerySet[Job], stretch: _Stretch, rule: Rule) -> _Place | None:
     if rule.count is not None:
         newest = _in(rows, stretch).filter(finished_at__isnull=False)
         newest = newest.order_by("-finished_at", "-id")
-        with db.force_index(rows, _INDEX):
-            places = newest.values_list("finished_at", "id")[rule.count :][:1]
-            bounds += [(at, pk) for at, pk in places if at is not None]
+        newest = db.force_index(newest, _INDEX)
+        places = newest.values_list("finished_at", "id")[rule.count :][:1]
+        bounds += [(at, pk) for at, pk in places if at is not None]
     return max(bounds, default=None)
 
 
@@ -125,8 +125,8 @@ def _count(rows: QuerySet[Job], stretch: _Stretch, bound: _Place) -> Iterator[in
     upto = Q(finished_at__lt=finished_at) | Q(finished_at=finished_at, pk__lte=pk)
     found = _in(rows, stretch).filter(upto, no_window_lasts(), rerun=False)
     found = found.exclude(dependencies.is_needed(rows))
-    with db.force_index(rows, _INDEX):
-        yield found.filter(finished_at__lte=finished_at).count()
+    found = db.force_index(found, _INDEX)
+    yield found.filter(finished_at__lte=finished_at).count()
 
 
 def _walk(rows: QuerySet[Job], stretch: _Stretch, bound: _Place) -> Iterator[int]:
@@ -136,8 +136,7 @@ def _walk(rows: QuerySet[Job], stretch: _Stretch, bound: _Place) -> Iterator[int
     keep = partial(dependencies.before_removal, rows)
     last: _Place | None = None
     while True:
-        with db.force_index(rows, _INDEX):
-            step = _after(_in(rows, stretch), last, bound[0])
+        step = _after(db.force_index(_in(rows, stretch), _INDEX), last, bound[0])
         step = [row for row in step if row[:2] <= bound]
         ids = sorted(pk for _, pk, is_free in step if is_free)
         free = condition & no_window_lasts()

@@ -67,17 +67,17 @@ def _older_jobs(rows: QuerySet[Job], newest: Newest) -> dict[int, str]:
         jobs = rows.filter(concurrency_key__in=keys[start : start + ROWS // 2])
         of_keys = jobs.order_by().values_list("pk", "concurrency_key", "status")
         pending = of_keys.filter(status=Status.PENDING, blocked__in=list(Blocked))
+        pending = db.force_index(pending, "leasequeue_keyed")
         running = of_keys.filter(status=Status.RUNNING)
         # One statement, so that a job is found even as it moves from one status to the other.
-        with db.force_index(rows, "leasequeue_keyed"):
-            found = pending.union(running, all=True).order_by()
-            older.update(
-                {
-                    pk: status
-                    for pk, key, status in found
-                    if key is not None and pk < newest[key]
-                }
-            )
+        found = pending.union(running, all=True).order_by()
+        older.update(
+            {
+                pk: status
+                for pk, key, status in found
+                if key is not None and pk < newest[key]
+            }
+        )
     return older
 
 

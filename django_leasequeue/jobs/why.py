@@ -409,9 +409,9 @@ def _count_waiting(view: JobView, condition: Q) -> int:
     waiting = rows.filter(
         status=Status.PENDING, suspect=row["suspect"], queue=row["queue"]
     )
-    with db.force_index(rows, "leasequeue_claim"):
-        found = waiting.filter(condition).order_by().values_list("pk", flat=True)
-        return len(found[: MOST_AHEAD + 1])
+    waiting = db.force_index(waiting, "leasequeue_claim")
+    found = waiting.filter(condition).order_by().values_list("pk", flat=True)
+    return len(found[: MOST_AHEAD + 1])
 
 
 # Running: which worker holds it, and what if its lease is past

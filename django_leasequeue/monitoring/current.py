@@ -316,8 +316,8 @@ def _running(rows: QuerySet[Any]) -> list[Any]:
     running = running.order_by("processing_until", "id")
     running = running.annotate(lease_past=Q(processing_until__lte=db.DatabaseNow()))
     columns = running.values_list("queue", "worker", "lease_past", named=True)
-    with db.force_index(rows, "leasequeue_lease"):
-        return list(columns[: MOST_COUNTED + 1])
+    columns = db.force_index(columns, "leasequeue_lease")
+    return list(columns[: MOST_COUNTED + 1])
 
 
 def _blocked(rows: QuerySet[Any]) -> tuple[Counter[str], set[str]]:
@@ -326,13 +326,13 @@ def _blocked(rows: QuerySet[Any]) -> tuple[Counter[str], set[str]]:
     # The key's bound lets SQLite see a range in the index.
     for_slots = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key__gt="")
     for_slots = for_slots.order_by(*order)
-    with db.force_index(rows, "leasequeue_awaits_slot"):
-        found = Counter(for_slots.values_list("queue", flat=True)[: MOST_COUNTED + 1])
+    for_slots = db.force_index(for_slots, "leasequeue_awaits_slot")
+    found = Counter(for_slots.values_list("queue", flat=True)[: MOST_COUNTED + 1])
     limited = rows.filter(
         status=Status.PENDING, limits__isnull=False, blocked=Blocked.AWAITS_TURN
     ).order_by("blocked")
-    with db.force_index(rows, "leasequeue_claim"):
-        in_lines = list(limited.values_list("queue", flat=True)[: MOST_COUNTED + 1])
+    limited = db.force_index(limited, "leasequeue_claim")
+    in_lines = list(limited.values_list("queue", flat=True)[: MOST_COUNTED + 1])
     found.update(in_lines)
     # No join: SQLite would go through the jobs and look for the wait of each.
     waiting = rows.filter(
@@ -473,10 +473,10 @@ def running(using: str) -> tuple[list[RunningJob], bool]:
     held = rows.filter(status=Status.RUNNING, processing_until__isnull=False)
     held = held.annotate(now=NOW).order_by("processing_until", "id")
     columns = ("id", "task", "queue", "worker", "last_attempted_at")
-    with db.force_index(rows, "leasequeue_lease"):
-        read = list(
-            held.values_list(*columns, "processing_until", "now")[: MOST_RUNNING + 1]
-        )
+    held = db.force_index(held, "leasequeue_lease")
+    read = list(
+        held.values_list(*columns, "processing_until", "now")[: MOST_RUNNING + 1]
+    )
     found = []
     for pk, task, queue, worker, claimed_at, until, now in read[:MOST_RUNNING]:
         since = claimed_at or now  # only a row made by hand has no time of a claim
@@ -531,8 +531,8 @@ def schedules(using: str) -> tuple[list[ScheduleFigures], int]:
     if len(read) > MOST_SCHEDULES:
         # A broken schedule stays at the tick that failed, so it is among the first.
         ticking = narrow.filter(next_tick__isnull=False).order_by("next_tick")
-        with db.force_index(rows, "leasequeue_next_tick"):
-            first = {row.pk: row for row in ticking[:MOST_SCHEDULES]}
+        ticking = db.force_index(ticking, "leasequeue_next_tick")
+        first = {row.pk: row for row in ticking[:MOST_SCHEDULES]}
         others = [row for row in read if row.pk not in first]
         read = [*first.values(), *others][:MOST_SCHEDULES]
         left_out = max(0, rows.count() - MOST_SCHEDULES)

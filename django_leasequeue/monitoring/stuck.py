@@ -65,8 +65,8 @@ def _unrecovered(rows: QuerySet[Any], cutoff: datetime) -> list[Any]:
     columns = expired.order_by("processing_until", "id").values_list(
         "pk", "queue", "worker", named=True
     )
-    with db.force_index(rows, "leasequeue_lease"):
-        jobs = list(columns[:PAGE_SIZE])
+    columns = db.force_index(columns, "leasequeue_lease")
+    jobs = list(columns[:PAGE_SIZE])
     if not jobs:
         return []
     # A live worker can't renew a lease while its task has locked the job's row.
@@ -81,11 +81,11 @@ def _sample(rows: QuerySet[Any]) -> set[int]:
     """Return the ids of the first jobs that wait for each key, line and group, and some others."""
     for_slots = rows.filter(blocked=Blocked.AWAITS_SLOT)
     for_slots = for_slots.order_by("concurrency_key", "queue", *CLAIM_ORDER)
-    with db.force_index(rows, slots.INDEX):
-        ids = _first_of_each(for_slots, "concurrency_key", "pk", "")
+    for_slots = db.force_index(for_slots, slots.INDEX)
+    ids = _first_of_each(for_slots, "concurrency_key", "pk", "")
     places = slots.table_of(rows, "WaitingJob").order_by("line", *lines.ORDER)
-    with db.force_index(places, lines.INDEX):
-        ids |= _first_of_each(places, "line", "job", -1)
+    places = db.force_index(places, lines.INDEX)
+    ids |= _first_of_each(places, "line", "job", -1)
     waits = dependencies.waits(rows).order_by("group", "job_id")
     ids |= _first_of_each(waits, "group", "job_id", dependencies.FOLLOWERS, "gte")
     # No index finds a job whose row in those tables is missing. But such a job starts among the
@@ -173,14 +173,14 @@ def _awaiting_jobs(rows: QuerySet[Any], ids: set[int], cutoff: datetime) -> set[
 
     was_open = Q(status__in=UNFINISHED) | Q(finished_at__gt=cutoff)
     open_members = rows.filter(db.without_index(was_open, using=rows.db))
+    open_members = db.force_index(open_members, "leasequeue_group")
     newest_open = db.first_match(open_members, "group", "-group", "-id")
     for waits in (table, dependencies.waits(rows)):
         for_groups = waits.filter(job_id__in=ids - held).exclude(group=None)
         found = list(for_groups.values_list("pk", "job_id", "group"))
         # One row of each group, so that no group is read twice.
         distinct = waits.filter(pk__in={group: pk for pk, _, group in found}.values())
-        with db.force_index(rows, "leasequeue_group"):
-            open_member = dict(distinct.values_list("group", newest_open))
+        open_member = dict(distinct.values_list("group", newest_open))
         held.update(job for _, job, group in found if open_member.get(group))
     return held
 

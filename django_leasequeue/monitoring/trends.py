@@ -378,6 +378,5 @@ def _count_arrivals(
     whens = [When(created_at__lt=at + MINUTE, then=n) for n, at in enumerate(minutes)]
     new = jobs.filter(pk__range=(low, newest[0]), created_at__gte=start).order_by()
     by_minute = new.annotate(number=Case(*whens)).values_list("number")
-    with db.force_index(jobs):
-        counts = dict(by_minute.annotate(count=Count("pk")))
+    counts = dict(db.force_index(by_minute).annotate(count=Count("pk")))
     return {minute: counts.get(n, 0) for n, minute in enumerate(minutes)}

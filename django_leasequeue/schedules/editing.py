@@ -170,7 +170,7 @@ def _remove(rows: QuerySet[Schedule], ids: list[int], guard: Guard) -> int:
         for batch in batches(ids):
             locked = db.lock_rows(db.with_ids(rows, batch))
             guard(locked)
-            with db.force_index(rows):
+            with db.force_index_in_writes(rows):
                 db.with_ids(rows, batch).delete()
             removed += len(locked)
     return removed

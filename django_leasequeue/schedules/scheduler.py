@@ -162,8 +162,9 @@ class Scheduler(BackgroundThread):
         """
         ticking = self._rows.filter(next_tick__isnull=False)
         ticking = db.but_for(ticking, [*self._set_aside, *self._passed_over])
+        ticking = db.force_index(ticking, "leasequeue_next_tick")
         rows = firing.read(ticking).values_list(*_Seen._fields)
-        with self._bounded, db.force_index(ticking, "leasequeue_next_tick"):
+        with self._bounded:
             found = [_Seen(*row) for row in rows.order_by("next_tick")[:most]]
             if len(found) < most or found[-1].due_in > 0:
                 return found

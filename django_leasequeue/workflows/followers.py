@@ -227,9 +227,9 @@ def _statuses_of(rows: QuerySet[Job], groups: set[str]) -> dict[str, list[Any]]:
         statuses = (
             rows.filter(group__in=groups).order_by().values_list("group", "status")
         )
-        with db.force_index(rows, "leasequeue_group"):
-            for group, *rest in statuses.annotate(Min("pk"), Count("pk"), Max("pk")):
-                found[group].append(rest)
+        statuses = db.force_index(statuses, "leasequeue_group")
+        for group, *rest in statuses.annotate(Min("pk"), Count("pk"), Max("pk")):
+            found[group].append(rest)
     return found
 
 

@@ -236,10 +236,8 @@ def summary(rows: QuerySet[Job], label: str) -> Summary:
     """Count the jobs of a group, through its index. Raises ValueError for an impossible label."""
     check_text("group", label, LONGEST_GROUP)
     statuses = rows.filter(group=label).order_by().values_list("status")
-    with db.force_index(rows, "leasequeue_group"):
-        found = list(
-            statuses.annotate(Count("pk"), Min("created_at"), Max("finished_at"))
-        )
+    statuses = db.force_index(statuses, "leasequeue_group")
+    found = list(statuses.annotate(Count("pk"), Min("created_at"), Max("finished_at")))
     counts = dict.fromkeys(Status.values, 0) | {row[0]: row[1] for row in found}
     ids = dependencies.followers_of(rows, None, label, MOST_FOLLOWERS)
     waiting = waits(rows).filter(group=label).order_by("job_id")

@@ -31,8 +31,8 @@ def count_removed(
     """Return how many of the members that a Dependency has recorded are gone."""
     if not member_count:
         return 0
-    with db.force_index(rows, "leasequeue_group"):
-        left = rows.filter(group=group, pk__lte=last_id).count()
+    members = db.force_index(rows, "leasequeue_group").filter(group=group)
+    left = members.filter(pk__lte=last_id).count()
     return max(0, member_count - left)
 
 
@@ -44,12 +44,12 @@ def record(rows: QuerySet[Job], dependencies: QuerySet[Dependency]) -> None:
         alike[tuple(recorded)].append(pk)
     table = dependencies.model._base_manager.using(rows.db)
     for (group, count, last_id), ids in alike.items():
-        with db.force_index(rows, "leasequeue_group"):
-            now = rows.filter(group=group).aggregate(
-                known=Count("pk", filter=Q(pk__lte=last_id or 0)),
-                total=Count("pk"),
-                newest=Max("pk"),
-            )
+        members = db.force_index(rows, "leasequeue_group").filter(group=group)
+        now = members.aggregate(
+            known=Count("pk", filter=Q(pk__lte=last_id or 0)),
+            total=Count("pk"),
+            newest=Max("pk"),
+        )
         # Members that are gone already stay in the count.
         new_count = now["total"] + max(0, (count or 0) - now["known"])
         if new_count == (count or 0):
