@@ -2,37 +2,31 @@
 
 import json
 import sys
+from collections.abc import Sequence
 from datetime import MINYEAR, UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 from django.conf import settings
 from django.db import models
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.models import Expression
+from django.db.models.sql.compiler import SQLCompiler
 from django.utils import timezone
 
 from django_leasequeue import db
 
-if TYPE_CHECKING:
-    # A column's value may be None or not, as the model says. Django's fields take no type
-    # parameters when the program runs.
-    CharField = models.CharField[Any, Any]
-    DateTimeField = models.DateTimeField[Any, Any]
-    TextField = models.TextField[Any, Any]
-    UUIDField = models.UUIDField[Any, Any]
-else:
-    from django.db.models import CharField, DateTimeField, TextField, UUIDField
 
-
-class ExactCharField(CharField):
+class ExactCharField(models.CharField):
     """Text that is equal only if every character is: case, accents and trailing spaces count."""
 
-    def db_parameters(self, connection: Any) -> Any:
+    def db_parameters(self, connection: BaseDatabaseWrapper) -> dict[str, str | None]:
         parameters = super().db_parameters(connection)
         parameters["collation"] = db.exact_collation(connection)
         return parameters
 
 
-class UTCDateTimeField(DateTimeField):
+class UTCDateTimeField(models.DateTimeField):
     """An instant, stored as UTC whatever USE_TZ, TIME_ZONE and the connection's zone say.
 
     Read as an aware datetime in UTC. Takes aware datetimes; a naive one is read in TIME_ZONE
@@ -58,7 +52,7 @@ class UTCDateTimeField(DateTimeField):
             return datetime.max.replace(tzinfo=UTC)
 
     def get_db_prep_value(
-        self, value: Any, connection: Any, prepared: Any = False
+        self, value: Any, connection: BaseDatabaseWrapper, prepared: bool = False
     ) -> Any:
         if not prepared:
             value = self.get_prep_value(value)
@@ -66,12 +60,19 @@ class UTCDateTimeField(DateTimeField):
             return db.stored_time(value, connection)
         return value
 
-    def select_format(self, compiler: Any, sql: str, params: Any) -> tuple[str, Any]:
+    def select_format(
+        self, compiler: SQLCompiler, sql: str, params: Any
+    ) -> tuple[str, Any]:
         if compiler.query.subquery:  # whose values are compared, not read
             return sql, params
         return db.readable_time(sql, params, compiler.connection)
 
-    def from_db_value(self, value: Any, expression: Any, connection: Any) -> Any:
+    def from_db_value(
+        self,
+        value: datetime | None,
+        expression: Expression,
+        connection: BaseDatabaseWrapper,
+    ) -> datetime | None:
         return None if value is None else db.loaded_time(value, connection, UTC)
 
 
@@ -86,21 +87,21 @@ def _in_utc(value: datetime) -> datetime:
     return value.astimezone(UTC)
 
 
-class TokenField(UUIDField):
+class TokenField(models.UUIDField):
     """A UUID that also goes into the columns that MariaDB had for UUIDs before it had a type.
 
     Such tables come from an older server, or from MySQL.
     """
 
     def get_db_prep_value(
-        self, value: Any, connection: Any, prepared: Any = False
+        self, value: Any, connection: BaseDatabaseWrapper, prepared: bool = False
     ) -> Any:
         value = super().get_db_prep_value(value, connection, prepared)
         # 32 digits: MariaDB's own type takes them as well as the CHAR(32) that it had before.
         is_mysql = connection.vendor == "mysql"
         return value.hex if is_mysql and isinstance(value, UUID) else value
 
-    def deconstruct(self) -> Any:
+    def deconstruct(self) -> tuple[str, str, Sequence[Any], dict[str, Any]]:
         # To migrations it is Django's own: its columns are no others.
         name, _, args, kwargs = super().deconstruct()
         return name, "django.db.models.UUIDField", args, kwargs
@@ -133,7 +134,7 @@ def read_json(text: str) -> Any:
 _XML = "django.core.serializers.xml_serializer"
 
 
-class JSONTextField(TextField):
+class JSONTextField(models.TextField):
     """A JSON value kept as ASCII text, so that it reads back exactly as it was written.
 
     JSON columns would not do: jsonb reads 1e22 back as an integer, MySQL turns integers
@@ -153,13 +154,15 @@ class JSONTextField(TextField):
             return str(value)
         return json.dumps(value, separators=(",", ":"), allow_nan=False)
 
-    def from_db_value(self, value: Any, expression: Any, connection: Any) -> Any:
+    def from_db_value(
+        self, value: str | None, expression: Expression, connection: BaseDatabaseWrapper
+    ) -> Any:
         return None if value is None else read_json(value)
 
     def to_python(self, value: Any) -> Any:
         return read_json(value) if _asked_for_xml() else value
 
-    def value_to_string(self, obj: Any) -> Any:
+    def value_to_string(self, obj: models.Model) -> Any:
         # For dumpdata, whose formats hold any JSON value, but XML. loaddata hands the same to
         # to_python().
         value = self.value_from_object(obj)

@@ -55,7 +55,7 @@ class Concurrency:
     def __post_init__(self) -> None:
         check_text("concurrency key", self.key, LONGEST_KEY)
         check_whole("The limit of a concurrency key", self.limit, bounds=_BOUNDS)
-        flag: Any = self.supersedes
+        flag: object = self.supersedes
         if not isinstance(flag, bool):
             kind = type(flag).__name__
             raise TypeError(f"supersedes must be True or False, not {kind}.")
@@ -258,7 +258,7 @@ def limit_columns(limits: Iterable[Limit]) -> dict[str, Any]:
     }
 
 
-def read_limits(stored: Any) -> list[Limit]:
+def read_limits(stored: object) -> list[Limit]:
     """Return the limits in a job's column `limits`, without entries that were broken by hand."""
     found = []
     for entry in stored if isinstance(stored, list) else ():

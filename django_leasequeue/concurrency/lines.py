@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from django.db import transaction
 from django.db.models import Q, QuerySet
@@ -37,6 +37,7 @@ from django_leasequeue.states import Blocked, Status
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
+    from django_leasequeue.models.line import WaitingJob, WaitingLine
 
 # Jobs of one line and queue that are awake at a time. Each start wakes the next.
 FRONT = 100
@@ -97,14 +98,14 @@ class Lines:
 
     def __init__(self, rows: QuerySet[Job], slots_in_use: Callable[[str], int]) -> None:
         self._rows, self._slots_in_use = rows, slots_in_use
-        self._places = slots.table_of(rows, "WaitingJob")
+        self._places = slots.places_of(rows)
         self._locked: dict[int, _Line] = {}
         self._now = self._batch = 0
         # By job and line, the ids of the places that the claim's jobs have.
         self._own: defaultdict[int, dict[int, int]] = defaultdict(dict)
         # What store() has to write: places to remove and to add, and jobs that wait.
         self._left: list[int] = []
-        self._joined: list[Any] = []
+        self._joined: list[WaitingJob] = []
         self._waiting: list[int] = []
         # The lines that it has to advance: those that have changed, or whose time has come.
         self._changed: set[int] = set()
@@ -137,7 +138,7 @@ class Lines:
                 self._own[job][line] = pk
         return busy
 
-    def take(self, locked: Iterable[Any]) -> None:
+    def take(self, locked: Iterable[WaitingLine]) -> None:
         """Take these rows of WaitingLine, which the transaction has locked, and read the clock."""
         # Read under the locks, so that the starts of a line are in the order of their times.
         self._now = to_micros(db.database_now(self._rows.db))
@@ -361,7 +362,9 @@ class Lines:
         if places:
             db.delete(db.with_ids(self._places, places))
 
-    def _order(self, priority: int, run_at: Any, pk: int) -> tuple[int, int, int]:
+    def _order(
+        self, priority: int, run_at: float | datetime | str, pk: int
+    ) -> tuple[int, int, int]:
         """Return a job's order in a line. `run_at`: as db.SortableTime reads it."""
         if isinstance(run_at, float):
             return claim_sort_key(priority, round(run_at * SECOND), pk)
@@ -393,7 +396,7 @@ def advance_due(rows: QuerySet[Job]) -> bool:
     # Found without a lock, and locked by primary key, as claims lock them.
     ids = list(due.values_list("pk", flat=True)[: 25 * _LINES])
     with db.write_transaction(rows):
-        found: list[Any] = []
+        found: list[WaitingLine] = []
         while ids and not found:
             some = db.with_ids(
                 lines_of(rows), ids[:_LINES], wake_at__lte=db.DatabaseNow()

@@ -14,7 +14,7 @@ import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from django.db import Error
 from django.db.models import Exists, OuterRef, Q, QuerySet, Subquery, Value
@@ -28,7 +28,7 @@ from django_leasequeue.states import Blocked, Status
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Slots
-    from django_leasequeue.models.line import WaitingLine
+    from django_leasequeue.models.line import WaitingJob, WaitingLine
 
 # Seconds for which a write is repeated through passing trouble; wake_forgotten() comes soon.
 RERUN_FOR = 5.0
@@ -56,7 +56,7 @@ def holders(rows: QuerySet[Job], key: str) -> list[int]:
 
 
 def still_running(
-    rows: QuerySet[Job], stored: Iterable[Any], *, locking: bool = False
+    rows: QuerySet[Job], stored: Iterable[object], *, locking: bool = False
 ) -> set[Holder]:
     """Return those of these holders whose claims still run on a lease that lasts.
 
@@ -77,13 +77,13 @@ def still_running(
     return wanted & {(pk, claims) for pk, claims, _ in found if pk not in ended}
 
 
-def read_holders(stored: Any) -> list[Holder]:
+def read_holders(stored: object) -> list[Holder]:
     """Return the holders that a row of slots names, without what was written by hand."""
     pairs = stored if isinstance(stored, list) else []
     return [(pair[0], pair[1]) for pair in pairs if _is_holder(pair)]
 
 
-def _is_holder(pair: Any) -> bool:
+def _is_holder(pair: object) -> bool:
     return (
         isinstance(pair, list)
         and len(pair) == 2
@@ -93,19 +93,17 @@ def _is_holder(pair: Any) -> bool:
 
 def slots_of(rows: QuerySet[Job]) -> QuerySet[Slots]:
     """Return the rows of slots in the database of these jobs."""
-    return table_of(rows, "Slots")
+    return QuerySet(db.get_sibling_model(rows.model, "Slots"), using=rows.db)
 
 
 def lines_of(rows: QuerySet[Job]) -> QuerySet[WaitingLine]:
     """Return the rows of waiting lines in the database of these jobs."""
-    return table_of(rows, "WaitingLine")
+    return QuerySet(db.get_sibling_model(rows.model, "WaitingLine"), using=rows.db)
 
 
-def table_of(rows: QuerySet[Job], model: str) -> QuerySet[Any]:
-    """Return the rows of another model in the database of these jobs."""
-    # By name, since the models import this file.
-    meta = rows.model._meta
-    return QuerySet(meta.apps.get_model(meta.app_label, model), using=rows.db)
+def places_of(rows: QuerySet[Job]) -> QuerySet[WaitingJob]:
+    """Return the entries of waiting lines in the database of these jobs."""
+    return QuerySet(db.get_sibling_model(rows.model, "WaitingJob"), using=rows.db)
 
 
 def attempts() -> Iterator[None]:

@@ -4,7 +4,6 @@ Times are microseconds since 1970 by the database's clock, so that no rounding c
 """
 
 from datetime import UTC, datetime, timedelta
-from typing import Any
 
 SECOND = 1_000_000
 _EPOCH, _MICROSECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
@@ -28,7 +27,7 @@ class Window:
     `stored`: that of an earlier window: [time, number of starts], oldest first.
     """
 
-    def __init__(self, stored: Any, per: float, now: int) -> None:
+    def __init__(self, stored: list[list[int]], per: float, now: int) -> None:
         self._length, self._now = round(per * SECOND), now
         self.starts = [[at, count] for at, count in stored if at + self._length > now]
         # What to store. Old starts go only with a new one, since the clock may be set back.

@@ -6,7 +6,7 @@ and conditions on the columns that lead it.
 
 import contextlib
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -131,7 +131,7 @@ def _read_ranges(
             yield from cursor.fetchall()
 
 
-def _literal_condition(name: str, value: Any, quote: Any) -> str:
+def _literal_condition(name: str, value: object, quote: Callable[[str], str]) -> str:
     name, _, lookup = name.partition("__")
     column = quote(name)  # "group" is a word of SQL, too
     if lookup == "isnull":
@@ -219,12 +219,12 @@ def finished_kinds(
 ) -> list[tuple[str, str]]:
     """Return up to `limit` pairs of queue and task of which there are jobs of this status."""
     connection = connections[using]
-    words: dict[str, Any] = {
+    words: dict[str, str] = {
         "table": connection.ops.quote_name(table),
         "status": Status(status).value,
         "finished": f"status = '{Status(status).value}' AND finished_at IS NOT NULL",
         "order": _ORDER,
-        "limit": int(limit),
+        "limit": str(int(limit)),
     }
     if connection.vendor == "mysql":
         sql = _GROUPED.format(**words)
@@ -269,7 +269,7 @@ def key_ranges(
         count = min(wanted, PARTS // len(instants))
         for _ in range(_ROUNDS):
             parts: list[str] = []
-            params: list[Any] = []
+            params: list[datetime | str] = []
             for number, (low, high) in enumerate(found):
                 at = stored_time(instants[number], connection)
                 for point in {low + (high - low) * n // count for n in range(count)}:

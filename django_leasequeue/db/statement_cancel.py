@@ -4,6 +4,8 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import Any
 
+from django.db.backends.base.base import BaseDatabaseWrapper
+
 # Seconds to wait for the server at each step of a cancel request.
 _TIMEOUT = 2
 # libpq's PQTRANS_ACTIVE.
@@ -12,7 +14,7 @@ _ACTIVE = 1
 _MYSQL_NO_SUCH_SESSION = 1094
 
 
-def session_id(connection: Any) -> int | None:
+def session_id(connection: BaseDatabaseWrapper) -> int | None:
     """Return the server's id of an open connection, without a query.
 
     Return None on SQLite, and behind PgBouncer, whose ids are not the server's.
@@ -27,7 +29,7 @@ def session_id(connection: Any) -> int | None:
 
 
 def cancel_statement(
-    connection: Any, session: int | None, is_thread_idle: bool
+    connection: BaseDatabaseWrapper, session: int | None, is_thread_idle: bool
 ) -> None:
     """Cancel the running statement, if any, of another thread's connection.
 
@@ -57,7 +59,9 @@ def cancel_statement(
         driver.interrupt()
 
 
-def cancel_session_statement(connection: Any, session: int, min_age: float) -> None:
+def cancel_session_statement(
+    connection: BaseDatabaseWrapper, session: int, min_age: float
+) -> None:
     """Cancel the running statement, if any, of a dead process's session.
 
     Servers reuse ids, so a session that began within the last `min_age` seconds is left alone.
@@ -77,16 +81,17 @@ def cancel_session_statement(connection: Any, session: int, min_age: float) -> N
             _kill_query(connection, cursor, session)
 
 
-def _kill_query(connection: Any, cursor: Any, session: int) -> None:
+def _kill_query(connection: BaseDatabaseWrapper, cursor: Any, session: int) -> None:
     try:
         cursor.execute(f"KILL QUERY {session:d}")
-    except connection.Database.Error as error:
+    # django-stubs lacks Database, the driver's module.
+    except connection.Database.Error as error:  # type: ignore[attr-defined]
         if error.args[0] != _MYSQL_NO_SUCH_SESSION:
             raise
 
 
 @contextmanager
-def _separate_cursor(connection: Any) -> Iterator[Any]:
+def _separate_cursor(connection: BaseDatabaseWrapper) -> Iterator[Any]:
     """Yield a driver's cursor on a new connection with the same settings, and short timeouts."""
     other = connection.copy()
     options = other.settings_dict["OPTIONS"]

@@ -8,6 +8,11 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 from django.db import connections, models
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.models.sql.compiler import SQLCompiler
+
+# What as_sql() returns: the SQL and its parameters.
+CompiledSQL = tuple[str, Any]
 
 _INSTANT = models.DateTimeField()
 # Python's datetimes go from the year 1 to the year 9999, and a time zone reaches these ends up to a
@@ -35,24 +40,32 @@ class DatabaseNow(models.Func):
         )
         super().__init__(output_field=_INSTANT)
 
-    def as_sql(self, compiler: Any, connection: Any, *_: Any, **__: Any) -> Any:
+    def as_sql(
+        self, compiler: SQLCompiler, connection: BaseDatabaseWrapper, *_: Any, **__: Any
+    ) -> CompiledSQL:
         raise NotImplementedError(
             f"Reading the database clock is not supported on {connection.vendor}."
         )
 
-    def as_postgresql(self, compiler: Any, connection: Any, **_: Any) -> Any:
+    def as_postgresql(
+        self, compiler: SQLCompiler, connection: BaseDatabaseWrapper, **_: Any
+    ) -> CompiledSQL:
         if not self.delta:
             return "STATEMENT_TIMESTAMP()", []
         return "(STATEMENT_TIMESTAMP() + %s::interval)", [
             f"{_micros(self.delta)} microseconds"
         ]
 
-    def as_mysql(self, compiler: Any, connection: Any, **_: Any) -> Any:
+    def as_mysql(
+        self, compiler: SQLCompiler, connection: BaseDatabaseWrapper, **_: Any
+    ) -> CompiledSQL:
         if not self.delta:
             return "UTC_TIMESTAMP(6)", []
         return "(UTC_TIMESTAMP(6) + INTERVAL %s MICROSECOND)", [_micros(self.delta)]
 
-    def as_sqlite(self, compiler: Any, connection: Any, **_: Any) -> Any:
+    def as_sqlite(
+        self, compiler: SQLCompiler, connection: BaseDatabaseWrapper, **_: Any
+    ) -> CompiledSQL:
         # SQLite counts milliseconds; the zeros keep all stored texts of one length, so that
         # they compare as the times do.
         now = "STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f000', 'now'"
@@ -69,7 +82,9 @@ class SortableTime(models.Func):
     # Which leaves it as it comes.
     output_field: "models.Field[Any, Any]" = models.TextField()  # pyright: ignore[reportIncompatibleVariableOverride]
 
-    def as_postgresql(self, compiler: Any, connection: Any, **more: Any) -> Any:
+    def as_postgresql(
+        self, compiler: SQLCompiler, connection: BaseDatabaseWrapper, **more: Any
+    ) -> CompiledSQL:
         # Django has the driver make datetimes in Python.
         template = "DATE_PART('epoch', %(expressions)s)"
         return super().as_sql(compiler, connection, template=template, **more)
@@ -79,14 +94,16 @@ def _micros(delta: timedelta) -> int:
     return delta // timedelta(microseconds=1)
 
 
-def stored_time(value: datetime, connection: Any) -> Any:
+def stored_time(value: datetime, connection: BaseDatabaseWrapper) -> datetime | str:
     """Return an aware UTC datetime as the database's parameter for it."""
     if connection.vendor == "postgresql":
         return value
     return value.replace(tzinfo=None).isoformat(sep=" ", timespec="microseconds")
 
 
-def readable_time(sql: str, params: Any, connection: Any) -> tuple[str, Any]:
+def readable_time(
+    sql: str, params: Any, connection: BaseDatabaseWrapper
+) -> tuple[str, Any]:
     """Return the SQL that reads a time column so that the driver can take each value.
 
     PostgreSQL returns times in the session's zone. Where one is already, or still, in a year
@@ -99,7 +116,9 @@ def readable_time(sql: str, params: Any, connection: Any) -> tuple[str, Any]:
     return f"{near} ELSE {sql} END", (*params, *params, *params)
 
 
-def loaded_time(value: datetime, connection: Any, utc: tzinfo) -> datetime:
+def loaded_time(
+    value: datetime, connection: BaseDatabaseWrapper, utc: tzinfo
+) -> datetime:
     """Return a datetime that Django read from a UTC column as an aware one in UTC.
 
     An instant of the calendar's first or last day is moved by up to a day, so that every zone has
@@ -127,7 +146,7 @@ def database_now(using: str) -> datetime:
     return read_time(value, connection)
 
 
-def read_time(value: Any, connection: Any) -> datetime:
+def read_time(value: datetime | str, connection: BaseDatabaseWrapper) -> datetime:
     """Return the driver's value for a time as an aware datetime in UTC."""
     if isinstance(value, str):
         value = datetime.fromisoformat(value)

@@ -133,7 +133,7 @@ def _decide_locked(
     rows: QuerySet[Job], wanted: PreparedJob, holder: Job, fresh: bool
 ) -> tuple[Any, DispatchOutcome] | None:
     """Lock the holder by primary key, check it again, and write; None if it has changed."""
-    key = (holder.queue, holder.dedup_id)
+    key = (holder.queue, holder.dedup_id or "")
     locked = lock(rows, {key: holder}, fresh)
     if locked is None:
         return None

@@ -128,6 +128,7 @@ def _may_expire_while_claimed(holder: Job) -> bool:
     """
     return (
         holder.status == Status.RUNNING
+        and holder.expires_at is not None
         and holder.started_at is not None
         and holder.started_at == holder.last_attempted_at
         and holder.expires_at - holder.started_at < _CLAIMED_AHEAD

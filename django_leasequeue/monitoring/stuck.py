@@ -83,7 +83,7 @@ def _sample(rows: QuerySet[Any]) -> set[int]:
     for_slots = for_slots.order_by("concurrency_key", "queue", *CLAIM_ORDER)
     for_slots = db.force_index(for_slots, slots.INDEX)
     ids = _first_of_each(for_slots, "concurrency_key", "pk", "")
-    places = slots.table_of(rows, "WaitingJob").order_by("line", *lines.ORDER)
+    places = slots.places_of(rows).order_by("line", *lines.ORDER)
     places = db.force_index(places, lines.INDEX)
     ids |= _first_of_each(places, "line", "job", -1)
     waits = dependencies.waits(rows).order_by("group", "job_id")
@@ -249,7 +249,7 @@ def _waiting_in_line(
     rows: QuerySet[Any], ids: list[int], cutoff: datetime, now: datetime
 ) -> set[int]:
     """Return the jobs that are behind another job in a line, or whose line is about to advance."""
-    places = slots.table_of(rows, "WaitingJob")
+    places = slots.places_of(rows)
     same_line = places.filter(line=OuterRef("line"), queue=OuterRef("queue"))
     same_line = same_line.order_by("line", *lines.ORDER)
     still_waits = _is_due(now) & Q(

@@ -89,7 +89,7 @@ def store(
             )
     followed = (one.predecessor_id for one in dependencies)
     ids = {pk for pk in followed if pk is not None} - inserted
-    groups = {one.group for one in dependencies} - {None}
+    groups = {one.group for one in dependencies if one.group is not None}
     members_of = _lock_predecessors(rows, ids, groups, inserted)
     _check_identities(rows, identities)
     for one in dependencies:
