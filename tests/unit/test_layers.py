@@ -57,9 +57,10 @@ WRITES = {"save", "delete", "create", "bulk_create", "bulk_update", "get_or_crea
 
 @pytest.mark.parametrize("name", get_layers()[-1])
 def test_lowest_layer_writes_no_rows(name):
-    path = ROOT / "django_leasequeue" / f"{name}.py"
+    package = ROOT / "django_leasequeue"
     calls = [
         node
+        for path in list(package.glob(f"{name}/*.py")) or [package / f"{name}.py"]
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute)
     ]
