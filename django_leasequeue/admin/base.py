@@ -23,6 +23,7 @@ from django.urls import reverse
 from django.utils.functional import cached_property
 
 from django_leasequeue.fields import NOW
+from django_leasequeue.jobs.obstacles import Obstacle
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 
 # Rows of the list of jobs: a hundred pages, the last of which is still read in milliseconds.
@@ -202,6 +203,6 @@ if TYPE_CHECKING:
         newest_steps: list[Any]
         last_error: str
         worker_is_live: bool
-        queue_is_paused: bool
+        obstacles: list[Obstacle]
 else:
     JobRow = Job

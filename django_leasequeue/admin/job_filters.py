@@ -21,7 +21,10 @@ from django_leasequeue import db
 from django_leasequeue.admin import base
 from django_leasequeue.clock import local_time
 from django_leasequeue.db.bounded_reads import distinct
-from django_leasequeue.jobs.search import State, in_state
+from django_leasequeue.jobs.obstacles import (
+    State,
+    in_state,
+)
 from django_leasequeue.models import GroupWait, Job, Schedule
 from django_leasequeue.parsing import parse_time
 from django_leasequeue.states import FINAL, Blocked, Status

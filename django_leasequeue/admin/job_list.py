@@ -21,7 +21,10 @@ from django.utils.translation import gettext as _
 from django_leasequeue.admin import base, job_filters, job_page, job_search
 from django_leasequeue.admin.base import NarrowList, NewestPaginator
 from django_leasequeue.admin.job_filters import Range, SearchedRange, Wanted
-from django_leasequeue.jobs.search import Search, State
+from django_leasequeue.jobs.obstacles import (
+    State,
+)
+from django_leasequeue.jobs.search import Search
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 

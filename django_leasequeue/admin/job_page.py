@@ -29,9 +29,15 @@ from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import has_expired, holds, with_window
 from django_leasequeue.history import LONGEST_RESULT, run_time
 from django_leasequeue.jobs.causes import in_short, last_error
-from django_leasequeue.jobs.search import State, state_of
+from django_leasequeue.jobs.obstacles import (
+    Obstacle,
+    State,
+    get_obstacles,
+    get_state,
+    ready_since,
+)
 from django_leasequeue.models import GroupWait, Job, Queue, Step, Worker
-from django_leasequeue.states import FINAL, GROUP_WAITS, Blocked, Status
+from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import job_spec
 from django_leasequeue.workflows import dependencies
 
@@ -56,14 +62,20 @@ COUNTED, NAMED = 1_000, 10
 COLUMNS = ("dispatched_by", "group", "schedule", "concurrency_key")
 # The value of "at", "started_at" or "run_at" in the JSON of an event.
 _STORED_TIME = re.compile(r'(?<=["_]at":")[-\d]+T[-+:.\d]+(?=")')
+_WAITING_FOR = {
+    Obstacle.SLOT: gettext_lazy("waits for a slot, due for %(span)s"),
+    Obstacle.LIMIT: gettext_lazy("waits for a limit, due for %(span)s"),
+    Obstacle.GROUP: gettext_lazy("waits for a group, due for %(span)s"),
+    Obstacle.PREDECESSORS: gettext_lazy("waits for other jobs, due for %(span)s"),
+    Obstacle.UNKNOWN: gettext_lazy("blocked, due for %(span)s"),
+}
 
 
 def state(job: JobRow) -> str:
     """Return the job's status as a badge; that of a pending job names its state."""
-    if job.status != Status.PENDING:
-        return display.badge(job.status)
-    found = state_of(job.blocked, job.attempts, job.run_at, job.read_at)
-    return display.badge(job.status, found.label)
+    if pending_state := get_state(job, job.read_at):
+        return display.badge(job.status, pending_state.label)
+    return display.badge(job.status)
 
 
 def read_details(jobs: QuerySet[JobRow], may_see: bool) -> None:
@@ -87,12 +99,11 @@ def read_details(jobs: QuerySet[JobRow], may_see: bool) -> None:
     queues = Queue.objects.using(jobs.db).filter(name__in=waiting_in)
     paused = set(queues.paused().values_list("name", flat=True))
     for job in jobs:
-        job.queue_is_paused = job.queue in paused
+        job.obstacles = get_obstacles(job, job.read_at, paused)
 
 
 def _is_retrying(job: JobRow) -> bool:
-    found = state_of(job.blocked, job.attempts, job.run_at, job.read_at)
-    return job.status == Status.PENDING and found is State.RETRYING
+    return get_state(job, job.read_at) is State.RETRYING
 
 
 def details(job: JobRow) -> str:
@@ -112,10 +123,10 @@ def details(job: JobRow) -> str:
             lines.append(("cancelled", _("cancel requested")))
     elif _is_retrying(job):
         lines.append(("failed", display.visible(job.last_error, LONGEST_WORDS)))
-    elif job.status == Status.PENDING and job.blocked == Blocked.AWAITS_SLOT:
+    elif Obstacle.SLOT in job.obstacles:
         key = display.short(job.concurrency_key or EMPTY)
         lines.append(("detail", format_html("{} {}", _("concurrency key"), key)))
-    if job.status == Status.PENDING and job.queue_is_paused:
+    if Obstacle.QUEUE_PAUSED in job.obstacles:
         lines.append(("cancelled", _("queue is paused")))
     return format_html_join("", '<div class="leasequeue-{}">{}</div>', lines)
 
@@ -167,22 +178,13 @@ def timing(job: JobRow) -> Any:
 def _waiting(job: JobRow, now: datetime) -> Any:
     due = job.run_at
     title = _("due %(at)s") % {"at": local_time(due)}
-    if due > now:
+    obstacles = get_obstacles(job, now)
+    if Obstacle.NOT_DUE in obstacles:
         text = _("due in %(span)s") % {"span": _between(now, due)}
-    elif job.blocked == Blocked.AWAITS_SLOT:
-        text = _("waits for a slot, due for %(span)s") % {"span": _between(due, now)}
-    elif job.blocked == Blocked.AWAITS_JOBS:
-        text = _("waits for other jobs, due for %(span)s") % {
-            "span": _between(due, now)
-        }
-    elif job.blocked == Blocked.AWAITS_TURN:
-        text = _("waits for a limit, due for %(span)s") % {"span": _between(due, now)}
-    elif job.blocked in GROUP_WAITS:
-        text = _("waits for a group, due for %(span)s") % {"span": _between(due, now)}
+    elif obstacles:
+        text = _WAITING_FOR[obstacles[0]] % {"span": _between(due, now)}
     else:
-        # As on the dashboard, time spent blocked is no wait for a worker.
-        ready = max(due, job.unblocked_at or due)
-        text = _("has waited for %(span)s") % {"span": _between(ready, now)}
+        text = _("has waited for %(span)s") % {"span": _between(ready_since(job), now)}
     return _time_span(due, text, title)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from datetime import datetime
 from enum import StrEnum
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -20,6 +21,7 @@ from django_leasequeue import db
 from django_leasequeue.clock import local_time, with_isoformat
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import row_updates
+from django_leasequeue.jobs.obstacles import Obstacle, get_obstacles
 from django_leasequeue.jobs.queues import accepts
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
@@ -101,10 +103,11 @@ class AvailableWorker(NamedTuple):
 
 @dataclass
 class JobView:
-    """A job's row as it was read, and what surrounds it, each read when it is first used."""
+    """A job as it was read, with lazy access to the live workers and to its queue's pause."""
 
-    # By column, with "now", the database's time.
-    row: dict[str, Any]
+    job: Job
+    # The database's time when the job was read.
+    now: datetime
     rows: QuerySet[Job]
 
     @cached_property
@@ -125,14 +128,21 @@ class JobView:
         return [
             AvailableWorker(name, tasks)
             for name, queues, exclude, tasks in self.live
-            if accepts(queues, exclude, self.row["queue"])
+            if accepts(queues, exclude, self.job.queue)
         ]
 
+    @cached_property
     def pause(self) -> dict[str, Any] | None:
         """When, by whom and why the job's queue was paused; None if it is not."""
-        paused = self._model("Queue").paused().filter(pk=self.row["queue"]).order_by()
+        paused = self._model("Queue").paused().filter(pk=self.job.queue).order_by()
         found = list(paused.values("paused_at", "paused_by", "reason")[:1])
         return found[0] if found else None
+
+    @cached_property
+    def obstacles(self) -> list[Obstacle]:
+        """Everything that holds the job back, including a pause of its queue."""
+        paused_queues = [self.job.queue] if self.pause else []
+        return get_obstacles(self.job, self.now, paused_queues)
 
     def _model(self, name: str) -> Any:
         # By name, since the models import this file.
@@ -142,11 +152,8 @@ class JobView:
 
 def read_view(rows: QuerySet[Job], identity: dict[str, Any]) -> JobView | None:
     """Read the job's row, without its wide columns; None if it is not there."""
-    fields = rows.model._meta.concrete_fields
-    columns = [one.attname for one in fields if one.attname not in _WIDE]
-    asked = rows.filter(**identity).annotate(now=NOW).order_by()
-    found = list(asked.values(*columns, "now"))
-    return JobView(found[0], rows) if found else None
+    jobs = rows.filter(**identity).defer(*_WIDE).annotate(now=NOW).order_by()
+    return next((JobView(job, job.now, rows) for job in jobs), None)
 
 
 # Causes of a job that has ended
@@ -154,21 +161,19 @@ def read_view(rows: QuerySet[Job], identity: dict[str, Any]) -> JobView | None:
 
 def causes_of_ended(view: JobView) -> list[Cause]:
     """Return how and when a finished job has ended."""
-    row = view.row
-    data = {"at": row["finished_at"], "worker": row["worker"]}
-    words = {"at": local_time(row["finished_at"])}
-    match row["status"]:
+    job = view.job
+    assert job.finished_at is not None
+    data = {"at": job.finished_at, "worker": job.worker}
+    words = {"at": local_time(job.finished_at)}
+    match job.status:
         case Status.SUCCEEDED:
             sentence = _("It has succeeded, at %(at)s.")
             return [Cause(Kind.SUCCEEDED, sentence % words, data)]
         case Status.FAILED:
-            return [_failed(row, data, words)]
-    asked, reason = (
-        row["cancel_requested_at"],
-        row_updates.reason_of_task(row["events"]),
-    )
+            return [_failed(job, data, words)]
+    asked, reason = job.cancel_requested_at, row_updates.reason_of_task(job.events)
     data["requested_at"] = asked
-    if failure := row_updates.failure_before(row["events"]):
+    if failure := row_updates.failure_before(job.events):
         return [Cause(Kind.CANCELLED, cancelled_after(failure), data | failure)]
     if reason is not None:
         data["reason"] = reason
@@ -176,15 +181,15 @@ def causes_of_ended(view: JobView) -> list[Cause]:
         if reason:
             words["reason"] = first_line(reason)
             sentence = _("Its own task cancelled it, at %(at)s: %(reason)s")
-    elif row["expires_at"] and row_updates.ended_by_expiry(row["events"]):
-        data |= {"reason": row_updates.EXPIRED, "expires_at": row["expires_at"]}
-        words["at"] = local_time(row["expires_at"])
+    elif job.expires_at and row_updates.ended_by_expiry(job.events):
+        data |= {"reason": row_updates.EXPIRED, "expires_at": job.expires_at}
+        words["at"] = local_time(job.expires_at)
         sentence = _(
             "It was cancelled because it expired: it had not started by %(at)s."
         )
     elif asked is None:
         sentence = _("It was cancelled before it ran, at %(at)s.")
-        if row["claims"]:
+        if job.claims:
             sentence = _("It was cancelled while it waited to run again, at %(at)s.")
     else:
         words["asked"] = local_time(asked)
@@ -193,7 +198,7 @@ def causes_of_ended(view: JobView) -> list[Cause]:
 
 
 def cancelled_after(failure: dict[str, Any]) -> str:
-    """Return the sentence about a cancelled follower. `failure`: see changes.failure_before()."""
+    """Explain why a follower was cancelled, given the result of row_updates.failure_before()."""
     if "group" in failure:
         sentence = _(
             "Cancelled because a job of the group “%(group)s”, which it follows, was removed."
@@ -213,14 +218,14 @@ def cancelled_after(failure: dict[str, Any]) -> str:
     return sentence % {"job": failure.get("job")}
 
 
-def _failed(row: dict[str, Any], data: dict[str, Any], words: dict[str, Any]) -> Cause:
-    error = last_error(row["errors"])
-    facts = {**data, "attempts": row["attempts"], "max_attempts": row["max_attempts"]}
+def _failed(job: Job, data: dict[str, Any], words: dict[str, Any]) -> Cause:
+    error = last_error(job.errors)
+    facts = {**data, "attempts": job.attempts, "max_attempts": job.max_attempts}
     facts |= {"exception_class": error["exception_class"], "message": error["message"]}
     sentence = _(
         "It has failed for good, at %(at)s, after %(attempts)s of %(max)s attempts: %(error)s"
     )
-    words |= {"attempts": row["attempts"], "max": row["max_attempts"]}
+    words |= {"attempts": job.attempts, "max": job.max_attempts}
     return Cause(Kind.FAILED, sentence % {**words, "error": in_short(error)}, facts)
 
 
@@ -251,6 +256,82 @@ def first_line(text: str) -> str:
     return first
 
 
+# Causes of a running job
+
+
+def causes_of_running(view: JobView) -> list[Cause]:
+    """Return which worker has the lease, or why none has recovered the job yet."""
+    job = view.job
+    assert job.processing_until is not None
+    is_live = job.worker in {name for name, *_rest in view.live}
+    data = {
+        "worker": job.worker,
+        "until": job.processing_until,
+        "since": job.last_attempted_at,
+        "worker_is_live": is_live,
+    }
+    words = {"worker": job.worker, "until": local_time(job.processing_until)}
+    if job.processing_until > view.now:
+        held = _(
+            "%(worker)s runs it and keeps renewing its lease, which now lasts until %(until)s."
+        )
+        if not is_live:
+            held = _(
+                "%(worker)s has it on a lease until %(until)s, but has not been seen for a "
+                "minute. Unless it renews the lease, another worker runs the job after that."
+            )
+        return [
+            Cause(Kind.RUNNING, held % words, data),
+            *_cancel_requested(view),
+            *_superseded(job),
+            *_time_limit(job),
+        ]
+    past = _(
+        "The lease of %(worker)s ended at %(until)s without a renewal. The next worker that looks "
+        "for jobs recovers this one."
+    )
+    return [
+        Cause(Kind.LEASE_PAST, past % words, data),
+        *_cancel_requested(view),
+        *_superseded(job),
+        *causes_of_no_worker(view),
+    ]
+
+
+def _time_limit(job: Job) -> list[Cause]:
+    """Return the run's time limit by this process's code and settings, if it has one."""
+    task, seconds = registry.find(job.task), job.timeout
+    if task is not None:
+        seconds = task.timeout_in(job.queue, seconds)
+    if not seconds:
+        return []
+    sentence = _("Its run has a time limit of %(seconds)s s.")
+    words = {"seconds": f"{seconds:.12g}"}
+    return [Cause(Kind.TIME_LIMIT, sentence % words, {"seconds": seconds})]
+
+
+def _superseded(job: Job) -> list[Cause]:
+    if job.superseded_by is None:
+        return []
+    sentence = _(
+        "Job %(job)s has superseded it. This run goes on, but if the job would return to the "
+        "queue, it is cancelled instead of retried."
+    )
+    data = {"job": job.superseded_by}
+    return [Cause(Kind.SUPERSEDED, sentence % data, data)]
+
+
+def _cancel_requested(view: JobView) -> list[Cause]:
+    at = view.job.cancel_requested_at
+    if at is None:
+        return []
+    sentence = _(
+        "A cancel was requested at %(at)s. The job stops when its task calls context.check(). "
+        "Otherwise it runs to its end, and is cancelled unless it succeeds."
+    )
+    return [Cause(Kind.CANCEL_REQUESTED, sentence % {"at": local_time(at)}, {"at": at})]
+
+
 # Causes of a job that no worker can take
 
 
@@ -272,7 +353,7 @@ def causes_of_no_worker(view: JobView) -> list[Cause]:
 
 def _no_worker(view: JobView) -> Cause:
     """Return that no live worker takes the queue, or that none is alive."""
-    queue, count = view.row["queue"], len(view.live)
+    queue, count = view.job.queue, len(view.live)
     data = {"queue": queue, "workers": count}
     if not count:
         sentence = _(
@@ -292,7 +373,7 @@ def _no_worker(view: JobView) -> Cause:
 
 def _task_missing(view: JobView) -> list[Cause]:
     """Return that no worker of the queue has the job's task, if so."""
-    task, workers = view.row["task"], view.workers
+    task, workers = view.job.task, view.workers
     if any(has(worker.tasks, [task]) for worker in workers) or not view.all_live:
         return []
     # Their rows name no aliases.

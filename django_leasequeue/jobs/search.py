@@ -1,4 +1,4 @@
-"""Find jobs by their state or by a text. The admin and `manage.py jobs` share these rules."""
+"""Find jobs by a search term. The admin and `manage.py jobs` share these rules."""
 
 from __future__ import annotations
 
@@ -6,14 +6,10 @@ import contextlib
 import json
 import re
 from collections.abc import Iterable
-from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from django.db.models import Q, QuerySet, TextChoices
-from django.utils.translation import gettext_lazy as _
+from django.db.models import Q, QuerySet
 
-from django_leasequeue import db
-from django_leasequeue.states import NOT_BLOCKED, Blocked, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.redaction import arguments
 
@@ -26,42 +22,6 @@ NAMES = ("task", "group", "dedup_id", "released_dedup_id")
 # or two where each job has tens of kilobytes.
 STEP = 2_000
 _ARGUMENT = re.compile(r"(?:kw)?args\.([^\s:]+):\s*(.+)", re.DOTALL)
-
-
-class State(TextChoices):
-    """What a pending job waits for. Every pending job is in exactly one state."""
-
-    # For a worker.
-    READY = "ready", _("Ready")
-    # For the time of its first attempt.
-    SCHEDULED = "scheduled", _("Scheduled")
-    # For the time of its next attempt.
-    RETRYING = "retrying", _("Retrying")
-    # For a slot, a rate, a group or its predecessors.
-    BLOCKED = "blocked", _("Blocked")
-
-
-def state_of(blocked: int, attempts: int, run_at: datetime, now: datetime) -> State:
-    """Return the state of a pending job with these columns."""
-    if blocked not in NOT_BLOCKED:
-        return State.BLOCKED
-    if run_at <= now:
-        return State.READY
-    return State.RETRYING if attempts else State.SCHEDULED
-
-
-def in_state(state: str) -> Q:
-    """Return the condition that the jobs in this state meet."""
-    pending = Q(status=Status.PENDING)
-    if state == State.BLOCKED:
-        return pending & Q(
-            blocked__in=[value for value in Blocked if value not in NOT_BLOCKED]
-        )
-    free = pending & Q(blocked__in=NOT_BLOCKED)
-    if state == State.READY:
-        return free & Q(run_at__lte=db.DatabaseNow())
-    attempts = Q(attempts__gt=0) if state == State.RETRYING else Q(attempts=0)
-    return free & attempts & Q(run_at__gt=db.DatabaseNow())
 
 
 class Search:

@@ -16,7 +16,7 @@ from django.utils.translation import ngettext
 from django_leasequeue import db
 from django_leasequeue.claim_order import earlier_in_lane
 from django_leasequeue.clock import local_time, span
-from django_leasequeue.concurrency import lines, read_limits, slots
+from django_leasequeue.concurrency import Limit, limits_of, lines, read_limits, slots
 from django_leasequeue.jobs import row_updates
 from django_leasequeue.jobs.causes import (
     Cause,
@@ -24,12 +24,13 @@ from django_leasequeue.jobs.causes import (
     Kind,
     causes_of_ended,
     causes_of_no_worker,
+    causes_of_running,
     in_short,
     last_error,
     read_view,
 )
-from django_leasequeue.states import FINAL, GROUP_WAITS, Blocked, Status
-from django_leasequeue.tasks import registry
+from django_leasequeue.jobs.obstacles import Obstacle, get_obstacles
+from django_leasequeue.states import FINAL, Blocked, Status
 from django_leasequeue.workflows import followers
 from django_leasequeue.workflows.dependencies import REMOVED
 
@@ -42,6 +43,10 @@ MOST_AHEAD = 1000
 MOST_NAMED = 10
 # Jobs of the group that are counted.
 MOST_COUNTED = 1000
+# For a slot or a limit, run_job() checks whether the limit is used up at this moment.
+_IGNORED_BY_RUN_JOB = frozenset(
+    {Obstacle.NOT_DUE, Obstacle.QUEUE_PAUSED, Obstacle.SLOT, Obstacle.LIMIT}
+)
 
 
 def why(rows: QuerySet[Job], identity: dict[str, Any]) -> list[Cause]:
@@ -54,13 +59,34 @@ def why(rows: QuerySet[Job], identity: dict[str, Any]) -> list[Cause]:
     view = read_view(rows, identity)
     if view is None:
         return [_gone(rows, identity["pk"])]
-    status = view.row["status"]
+    return _causes_by_status(view)
+
+
+def why_not_runnable(rows: QuerySet[Job], pk: int) -> Cause | None:
+    """Return why run_job() can't claim the job, or None if only a row lock could explain it.
+
+    Unlike a worker, run_job() ignores the job's due time, a paused queue, and jobs that have
+    waited longer for the same limit.
+    """
+    view = read_view(rows, {"pk": pk})
+    if view is None:
+        return _gone(rows, pk)
+    if view.job.status != Status.PENDING:
+        return _causes_by_status(view)[0]
+    for obstacle in get_obstacles(view.job, view.now):
+        if obstacle not in _IGNORED_BY_RUN_JOB:
+            return _explain(obstacle, view)[0]
+    return next(iter(_reached_limits(view, limits_of(view.job))), None)
+
+
+def _causes_by_status(view: JobView) -> list[Cause]:
+    status = view.job.status
     if status in FINAL:
         return _outdated_failure(view) or causes_of_ended(view)
     if status == Status.RUNNING:
         return causes_of_running(view)
     if status == Status.PENDING:
-        return _with_expiry(view)
+        return causes_of_pending(view)
     sentence = _("Its status is “%(status)s”, which this release does not know.")
     data = {"status": status}
     return [Cause(Kind.UNKNOWN_STATUS, sentence % data, data)]
@@ -77,13 +103,13 @@ def _gone(rows: QuerySet[Job], pk: Any) -> Cause:
 
 def _outdated_failure(view: JobView) -> list[Cause]:
     """Return what stops a cancelled follower now, if the job to blame has changed since."""
-    row = view.row
-    failure = row_updates.failure_before(row["events"])
-    if row["status"] != Status.CANCELLED or failure is None:
+    job = view.job
+    failure = row_updates.failure_before(job.events)
+    if job.status != Status.CANCELLED or failure is None:
         return []
-    if followers.lasting_failures(view.rows, {row["id"]: failure}):
+    if followers.lasting_failures(view.rows, {job.pk: failure}):
         return []
-    [progress] = followers.progress_of(view.rows, {row["id"]: row["claims"]}).values()
+    [progress] = followers.progress_of(view.rows, {job.pk: job.claims}).values()
     obstacle, status = progress.failure or (None, None)
     past = _(
         "It was cancelled because job %(job)s did not succeed, but that job has since been "
@@ -110,53 +136,86 @@ def _outdated_failure(view: JobView) -> list[Cause]:
 
 
 def causes_of_pending(view: JobView) -> list[Cause]:
-    """Return all that holds a pending job back, its own time first."""
-    row = view.row
-    is_due = row["run_at"] <= row["now"]
-    found = [] if is_due else [_later(row)]
-    found += [*_paused(view), *_awaits_slot(view), *_awaits_group(view)]
-    found += _awaits_jobs(view)
-    found += _awaits_limits(view) if is_due else []
-    found += [*causes_of_no_worker(view), *_solo(row)]
-    if not is_due or any(cause.kind is not Kind.RUNS_ALONE for cause in found):
-        return found
-    return [*found, _position_in_queue(view)]
+    """Return the causes for the job's obstacles and missing workers, or its place in the queue."""
+    job = view.job
+    if Obstacle.EXPIRED in view.obstacles:
+        return _explain(Obstacle.EXPIRED, view)
+    is_due = Obstacle.NOT_DUE not in view.obstacles
+    causes = [
+        cause for obstacle in view.obstacles for cause in _explain(obstacle, view)
+    ]
+    if is_due and job.blocked == Blocked.NO_BUT_LIMITED:
+        # A limit may be used up although no worker has put the job in its waiting line yet.
+        causes += _reached_limits(view, read_limits(job.limits))
+    causes += causes_of_no_worker(view)
+    is_held_back = bool(causes)
+    causes += _solo(job)
+    if not is_held_back:
+        causes.append(_position_in_queue(view))
+    return causes + _expires(job)
 
 
-def _with_expiry(view: JobView) -> list[Cause]:
-    """Return that a pending job has expired; else what holds it back, and when it expires."""
-    at = view.row["expires_at"]
-    if at is None or view.row["started_at"] is not None:
-        return causes_of_pending(view)
-    words, data = {"at": local_time(at)}, {"at": at}
-    if at <= view.row["now"]:
-        sentence = _(
-            "It expired at %(at)s and can't start any more. A worker will mark it as cancelled."
-        )
-        return [Cause(Kind.EXPIRED, sentence % words, data)]
+def _explain(obstacle: Obstacle, view: JobView) -> list[Cause]:
+    """Return the causes that describe an obstacle, querying their details."""
+    job = view.job
+    match obstacle:
+        case Obstacle.EXPIRED:
+            return [_expired(job)]
+        case Obstacle.NOT_DUE:
+            return [_later(view)]
+        case Obstacle.QUEUE_PAUSED:
+            return [_paused(view)]
+        case Obstacle.SLOT:
+            key, limit = job.concurrency_key or "", job.concurrency_limit or 1
+            return [_no_slot(key, limit, slots.holders(view.rows, key))]
+        case Obstacle.LIMIT:
+            return _awaits_limits(view)
+        case Obstacle.GROUP:
+            return [_awaits_group(view)]
+        case Obstacle.PREDECESSORS:
+            return [_awaits_jobs(view)]
+        case Obstacle.UNKNOWN:
+            sentence = _("It is blocked for a reason that this release does not know.")
+            return [Cause(Kind.UNKNOWN_STATUS, sentence, {"status": job.status})]
+
+
+def _expired(job: Job) -> Cause:
+    sentence = _(
+        "It expired at %(at)s and can't start any more. A worker will mark it as cancelled."
+    )
+    at = job.expires_at
+    assert at is not None
+    return Cause(Kind.EXPIRED, sentence % {"at": local_time(at)}, {"at": at})
+
+
+def _expires(job: Job) -> list[Cause]:
+    at = job.expires_at
+    if at is None or job.started_at is not None:
+        return []
     sentence = _("It expires at %(at)s unless it has started by then.")
-    return [*causes_of_pending(view), Cause(Kind.EXPIRES, sentence % words, data)]
+    return [Cause(Kind.EXPIRES, sentence % {"at": local_time(at)}, {"at": at})]
 
 
-def _later(row: dict[str, Any]) -> Cause:
-    data: dict[str, Any] = {"at": row["run_at"]}
-    wait = (row["run_at"] - row["now"]).total_seconds()
-    words = {"at": local_time(row["run_at"]), "in": span(wait)}
-    error = last_error(row["errors"])
-    if not _awaits_retry(row, error["at"]):
+def _later(view: JobView) -> Cause:
+    job = view.job
+    data: dict[str, Any] = {"at": job.run_at}
+    wait = (job.run_at - view.now).total_seconds()
+    words: dict[str, Any] = {"at": local_time(job.run_at), "in": span(wait)}
+    error = last_error(job.errors)
+    if not _awaits_retry(job, error["at"]):
         sentence = _("It is due later: at %(at)s, in %(in)s.")
         return Cause(Kind.DUE_LATER, sentence % words, data)
     words["error"] = in_short(error)
     data |= {"exception_class": error["exception_class"], "message": error["message"]}
-    if "times" in row["errors"][-1]:
-        data["times"] = row["errors"][-1]["times"]
+    if "times" in job.errors[-1]:
+        data["times"] = job.errors[-1]["times"]
         sentence = _(
             "The last worker to claim it does not know its task. The job is offered to workers "
             "again at %(at)s, in %(in)s."
         )
         return Cause(Kind.UNKNOWN_TASK, sentence % words, data)
-    data |= {"attempts": row["attempts"], "max_attempts": row["max_attempts"]}
-    words |= {"attempts": row["attempts"], "max": row["max_attempts"]}
+    data |= {"attempts": job.attempts, "max_attempts": job.max_attempts}
+    words |= {"attempts": job.attempts, "max": job.max_attempts}
     sentence = _(
         "Its attempt %(attempts)s of %(max)s failed; it is retried at %(at)s, in %(in)s. "
         "%(error)s"
@@ -164,47 +223,40 @@ def _later(row: dict[str, Any]) -> Cause:
     return Cause(Kind.RETRY_LATER, sentence % words, data)
 
 
-def _awaits_retry(row: dict[str, Any], error_at: str) -> bool:
+def _awaits_retry(job: Job, error_at: str) -> bool:
     """Whether the latest run of the job's present round has ended with an error."""
-    if not row["claims"] or not _is_of_last_run(row, error_at):
+    if not job.claims or not _is_of_last_run(job, error_at):
         return False
-    last = row["errors"][-1]
+    last = job.errors[-1]
     if "times" in last:  # such an error uses up no attempt
-        return last.get("round", row["round"]) == row["round"]
-    return row["attempts"] > 0 and "death" not in last
+        return last.get("round", job.round) == job.round
+    return job.attempts > 0 and "death" not in last
 
 
-def _is_of_last_run(row: dict[str, Any], at: str) -> bool:
+def _is_of_last_run(job: Job, at: str) -> bool:
     """Whether an error was recorded by the latest run; a snooze, for one, records none."""
+    if job.last_attempted_at is None:
+        return False
     try:
-        return datetime.fromisoformat(at) >= row["last_attempted_at"]
+        return datetime.fromisoformat(at) >= job.last_attempted_at
     except (TypeError, ValueError):
         # There is no time, or one without a zone, as in a row written by hand.
         return False
 
 
-def _paused(view: JobView) -> list[Cause]:
-    pause = view.pause()
-    if pause is None:
-        return []
+def _paused(view: JobView) -> Cause:
+    pause = view.pause
+    assert pause is not None
     at, by, reason = pause["paused_at"], pause["paused_by"], pause["reason"]
-    data = {"queue": view.row["queue"], "at": at, "by": by, "reason": reason}
-    words = {"queue": view.row["queue"], "at": local_time(at), "by": by, "why": reason}
+    data = {"queue": view.job.queue, "at": at, "by": by, "reason": reason}
+    words = {"queue": view.job.queue, "at": local_time(at), "by": by, "why": reason}
     sentence = _("Its queue “%(queue)s” is paused since %(at)s.")
     if by:
         sentence = _("Its queue “%(queue)s” is paused since %(at)s, by %(by)s.")
     text = sentence % words
     if reason:
         text += " " + _("Reason: %(why)s") % words
-    return [Cause(Kind.QUEUE_PAUSED, text, data)]
-
-
-def _awaits_slot(view: JobView) -> list[Cause]:
-    """Return that it waits for a slot of its concurrency key, and which jobs have them, if so."""
-    if view.row["blocked"] != Blocked.AWAITS_SLOT:
-        return []
-    key, limit = view.row["concurrency_key"], view.row["concurrency_limit"] or 1
-    return [_no_slot(key, limit, slots.holders(view.rows, key))]
+    return Cause(Kind.QUEUE_PAUSED, text, data)
 
 
 def _no_slot(key: str, limit: int, jobs: list[int]) -> Cause:
@@ -233,10 +285,19 @@ def _no_slot(key: str, limit: int, jobs: list[int]) -> Cause:
 
 
 def _awaits_limits(view: JobView) -> list[Cause]:
-    """Return each limit of a limited job that allows no start now, or that others come first."""
-    if view.row["blocked"] not in (Blocked.NO_BUT_LIMITED, Blocked.AWAITS_TURN):
+    """Return the limits that a job in a waiting line waits for, once the job is due."""
+    if Obstacle.NOT_DUE in view.obstacles:
         return []
-    limits, found = read_limits(view.row["limits"]), []
+    sentence = _(
+        "Its limits allow a start now. It waits for a worker, or for jobs before it in line."
+    )
+    reached = _reached_limits(view, read_limits(view.job.limits))
+    return reached or [Cause(Kind.IN_LINE, sentence)]
+
+
+def _reached_limits(view: JobView, limits: list[Limit]) -> list[Cause]:
+    """Return a cause for each of the limits that allows no start now."""
+    found = []
     for rate, opens in lines.used_up_rates(view.rows, limits).items():
         sentence = ngettext(
             "It waits for its rate limit “%(key)s”: at most %(limit)d job starts in %(per)s s. "
@@ -251,19 +312,12 @@ def _awaits_limits(view: JobView) -> list[Cause]:
     for key, limit, per in limits:
         if per is None and len(jobs := slots.holders(view.rows, key)) >= limit:
             found.append(_no_slot(key, limit, jobs))
-    if not found and view.row["blocked"] == Blocked.AWAITS_TURN:
-        sentence = _(
-            "Its limits allow a start now. It waits for a worker, or for jobs before it in line."
-        )
-        found.append(Cause(Kind.IN_LINE, sentence))
     return found
 
 
-def _awaits_group(view: JobView) -> list[Cause]:
-    """Return that it waits for a group, and how many of its jobs are left, if so."""
-    if view.row["blocked"] not in GROUP_WAITS:
-        return []
-    mine = view.rows.filter(pk=view.row["id"]).order_by()
+def _awaits_group(view: JobView) -> Cause:
+    """Describe the group that the job waits for, and count its unfinished jobs."""
+    mine = view.rows.filter(pk=view.job.pk).order_by()
     group = mine.values_list("group_wait__group", flat=True).first()
     unfinished = [Status.PENDING, Status.RUNNING]
     left = view.rows.filter(group=group, status__in=unfinished).order_by()
@@ -285,15 +339,13 @@ def _awaits_group(view: JobView) -> list[Cause]:
             "It waits for the group “%(group)s”, of which %(left)d jobs wait or run.",
             count,
         )
-    return [Cause(Kind.AWAITS_GROUP, sentence % data, data)]
+    return Cause(Kind.AWAITS_GROUP, sentence % data, data)
 
 
-def _awaits_jobs(view: JobView) -> list[Cause]:
-    """Return that it waits for the jobs that it follows, and how many are left, if so."""
-    row = view.row
-    if row["blocked"] != Blocked.AWAITS_JOBS:
-        return []
-    [found] = followers.progress_of(view.rows, {row["id"]: row["claims"]}).values()
+def _awaits_jobs(view: JobView) -> Cause:
+    """Describe the predecessors that the job waits for."""
+    job = view.job
+    [found] = followers.progress_of(view.rows, {job.pk: job.claims}).values()
     failed = found.failure and found.failure[0]
     data: dict[str, Any] = {
         "left": found.left,
@@ -321,21 +373,21 @@ def _awaits_jobs(view: JobView) -> list[Cause]:
         sentence = _(
             "The jobs that it follows have ended. The next worker to check will unblock it."
         )
-    return [Cause(Kind.AWAITS_JOBS, sentence % data, data)]
+    return Cause(Kind.AWAITS_JOBS, sentence % data, data)
 
 
-def _solo(row: dict[str, Any]) -> list[Cause]:
-    if not row["suspect"]:
+def _solo(job: Job) -> list[Cause]:
+    if not job.suspect:
         return []
     sentence = ngettext(
         "%(count)d worker was lost while it ran, so it must run alone. It waits for a process of "
         "its own.",
         "%(count)d workers were lost while it ran, so it must run alone. It waits for a process "
         "of its own.",
-        row["recoveries"],
+        job.recoveries,
     )
-    data = {"recoveries": row["recoveries"]}
-    return [Cause(Kind.RUNS_ALONE, sentence % {"count": row["recoveries"]}, data)]
+    data = {"recoveries": job.recoveries}
+    return [Cause(Kind.RUNS_ALONE, sentence % {"count": job.recoveries}, data)]
 
 
 def _position_in_queue(view: JobView) -> Cause:
@@ -375,7 +427,7 @@ def count_ahead(view: JobView) -> int:
     Three statements: the queue's lanes (see db.lanes), the due jobs of those with a higher
     priority, and the earlier jobs of the job's own lane. Three more if limited jobs are due.
     """
-    lanes = db.lanes(view.rows, [view.row["queue"]])
+    lanes = db.lanes(view.rows, [view.job.queue])
     count = _count_ahead(view, lanes, Q(blocked=Blocked.NO))
     if any(lane.limited for lane in lanes):
         count += _count_ahead(
@@ -385,13 +437,13 @@ def count_ahead(view: JobView) -> int:
 
 
 def _count_ahead(view: JobView, lanes: list[db.Lane], kind: Q) -> int:
-    row = view.row
+    job = view.job
     above = [
         lane.priority
         for lane in lanes
-        if lane.solo == bool(row["suspect"])
+        if lane.solo == bool(job.suspect)
         and lane.due_in <= 0
-        and lane.priority > row["priority"]
+        and lane.priority > job.priority
     ]
     count = 0
     if above:
@@ -400,90 +452,13 @@ def _count_ahead(view: JobView, lanes: list[db.Lane], kind: Q) -> int:
         )
     if count > MOST_AHEAD:
         return count
-    earlier = earlier_in_lane(row["run_at"], row["id"])
-    return count + _count_waiting(view, kind & Q(priority=row["priority"]) & earlier)
+    earlier = earlier_in_lane(job.run_at, job.pk)
+    return count + _count_waiting(view, kind & Q(priority=job.priority) & earlier)
 
 
 def _count_waiting(view: JobView, condition: Q) -> int:
-    row, rows = view.row, view.rows
-    waiting = rows.filter(
-        status=Status.PENDING, suspect=row["suspect"], queue=row["queue"]
-    )
+    job, rows = view.job, view.rows
+    waiting = rows.filter(status=Status.PENDING, suspect=job.suspect, queue=job.queue)
     waiting = db.force_index(waiting, "leasequeue_claim")
     found = waiting.filter(condition).order_by().values_list("pk", flat=True)
     return len(found[: MOST_AHEAD + 1])
-
-
-# Running: which worker holds it, and what if its lease is past
-
-
-def causes_of_running(view: JobView) -> list[Cause]:
-    """Return which worker has the lease, or why none has recovered the job yet."""
-    row = view.row
-    is_live = row["worker"] in {name for name, *_rest in view.live}
-    data = {
-        "worker": row["worker"],
-        "until": row["processing_until"],
-        "since": row["last_attempted_at"],
-        "worker_is_live": is_live,
-    }
-    words = {"worker": row["worker"], "until": local_time(row["processing_until"])}
-    if row["processing_until"] > row["now"]:
-        held = _(
-            "%(worker)s runs it and keeps renewing its lease, which now lasts until %(until)s."
-        )
-        if not is_live:
-            held = _(
-                "%(worker)s has it on a lease until %(until)s, but has not been seen for a "
-                "minute. Unless it renews the lease, another worker runs the job after that."
-            )
-        return [
-            Cause(Kind.RUNNING, held % words, data),
-            *_cancel_requested(view),
-            *_superseded(row),
-            *_time_limit(row),
-        ]
-    past = _(
-        "The lease of %(worker)s ended at %(until)s without a renewal. The next worker that looks "
-        "for jobs recovers this one."
-    )
-    return [
-        Cause(Kind.LEASE_PAST, past % words, data),
-        *_cancel_requested(view),
-        *_superseded(row),
-        *causes_of_no_worker(view),
-    ]
-
-
-def _time_limit(row: dict[str, Any]) -> list[Cause]:
-    """Return the run's time limit by this process's code and settings, if it has one."""
-    task, seconds = registry.find(row["task"]), row["timeout"]
-    if task is not None:
-        seconds = task.timeout_in(row["queue"], seconds)
-    if not seconds:
-        return []
-    sentence = _("Its run has a time limit of %(seconds)s s.")
-    words = {"seconds": f"{seconds:.12g}"}
-    return [Cause(Kind.TIME_LIMIT, sentence % words, {"seconds": seconds})]
-
-
-def _superseded(row: dict[str, Any]) -> list[Cause]:
-    if row["superseded_by"] is None:
-        return []
-    sentence = _(
-        "Job %(job)s has superseded it. This run goes on, but if the job would return to the "
-        "queue, it is cancelled instead of retried."
-    )
-    data = {"job": row["superseded_by"]}
-    return [Cause(Kind.SUPERSEDED, sentence % data, data)]
-
-
-def _cancel_requested(view: JobView) -> list[Cause]:
-    at = view.row["cancel_requested_at"]
-    if at is None:
-        return []
-    sentence = _(
-        "A cancel was requested at %(at)s. The job stops when its task calls context.check(). "
-        "Otherwise it runs to its end, and is cancelled unless it succeeds."
-    )
-    return [Cause(Kind.CANCEL_REQUESTED, sentence % {"at": local_time(at)}, {"at": at})]

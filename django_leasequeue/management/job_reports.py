@@ -10,16 +10,25 @@ from collections import Counter
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
+
+from django.db.models import QuerySet
 
 from django_leasequeue import db, history
 from django_leasequeue.clock import local_time, span
-from django_leasequeue.dedup import expired
+from django_leasequeue.dedup import has_expired
 from django_leasequeue.fields import NOW, BrokenJSON
 from django_leasequeue.history import Event
 from django_leasequeue.jobs.actions import batches
 from django_leasequeue.jobs.causes import Kind, in_short, last_error
-from django_leasequeue.jobs.search import Search, State, state_of
+from django_leasequeue.jobs.obstacles import (
+    Obstacle,
+    State,
+    get_obstacles,
+    get_state,
+    ready_since,
+)
+from django_leasequeue.jobs.search import Search
 from django_leasequeue.management.arguments import a_limit, a_queue, a_span, a_text
 from django_leasequeue.management.job_selection import (
     Console,
@@ -39,10 +48,19 @@ from django_leasequeue.monitoring import (
     workers,
 )
 from django_leasequeue.monitoring.trends import failures_between
-from django_leasequeue.states import FINAL, Blocked, Status
+from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.log import plural
 from django_leasequeue.workflows import dependencies, groups
+
+if TYPE_CHECKING:
+
+    class ListedJob(Job):
+        """A job annotated with the database's time at which it was read."""
+
+        now: datetime
+else:
+    ListedJob = Job
 
 # --- jobs list
 
@@ -65,9 +83,8 @@ _COLUMNS = (
 )
 # What is read only to say when a job became as it is, and for its note.
 _OTHERS = (
-    "now",
     "expires_at",
-    "has_expired",
+    "started_at",
     "blocked",
     "unblocked_at",
     "concurrency_key",
@@ -93,16 +110,14 @@ def list_jobs(console: Console) -> str | None:
     """Print the list."""
     limit = console.arguments["limit"]
     found = _listed(console, limit + 1)
-    rows = found[:limit]
+    jobs = found[:limit]
     more = f"There are more; the newest {limit} are listed (--limit)."
     if console.wants_json:
-        console.json(
-            [{name: row[name] for name in (*_COLUMNS, "state")} for row in rows]
-        )
+        console.json([_as_json(job) for job in jobs])
         if len(found) > limit:
             console.warnings.text(more)
         return None
-    if not rows:
+    if not jobs:
         console.screen.text("No job matches.")
         warn_of_misspelt(console)
         return None
@@ -115,8 +130,8 @@ def list_jobs(console: Console) -> str | None:
         "attempts",
         "when",
     )
-    cells = [_job_cells(row) for row in rows]
-    notes = _notes(console, rows)
+    cells = [_job_cells(job) for job in jobs]
+    notes = _notes(console, jobs)
     if notes:
         titles += ("note",)
     noted = [(*one, notes.get(one[0], "")) for one in cells] if notes else cells
@@ -135,91 +150,86 @@ def list_jobs(console: Console) -> str | None:
     return None
 
 
-def _listed(console: Console, count: int) -> list[dict[str, Any]]:
-    """Return the newest rows that the filters and the search leave."""
-    jobs = chosen(console)
-    rows = with_now(jobs).annotate(has_expired=expired()).values(*_COLUMNS, *_OTHERS)
-    found: list[dict[str, Any]] = []
-    if text := console.arguments["search"]:
-        for ids in batches(Search(text, in_arguments=True).newest(jobs, count)):
-            found[:0] = rows.filter(pk__in=ids)
-    else:
-        found += rows[:count]
-    for row in found:
-        state = state_of(row["blocked"], row["attempts"], row["run_at"], row["now"])
-        row["state"] = state.value if row["status"] == Status.PENDING else None
+def _listed(console: Console, count: int) -> list[ListedJob]:
+    """Return the newest jobs that match the filters and the search."""
+    matching = chosen(console)
+    jobs = cast("QuerySet[ListedJob]", with_now(matching).only(*_COLUMNS, *_OTHERS))
+    text = console.arguments["search"]
+    if not text:
+        return list(jobs[:count])
+    found: list[ListedJob] = []
+    for ids in batches(Search(text, in_arguments=True).newest(matching, count)):
+        found[:0] = jobs.filter(pk__in=ids)
     return found
 
 
-def _notes(console: Console, rows: list[dict[str, Any]]) -> dict[int, str]:
-    """Return by id what a pending job waits for, a job's error, and a running job's worker."""
-    notes = _waits(console, [row for row in rows if row["state"]])
+def _as_json(job: ListedJob) -> dict[str, Any]:
+    columns = {name: getattr(job, name) for name in _COLUMNS}
+    return {**columns, "state": get_state(job, job.now)}
+
+
+def _notes(console: Console, jobs: list[ListedJob]) -> dict[int, str]:
+    """Return a note for each job id: its obstacles, its latest error, or its worker."""
+    pending = [job for job in jobs if job.status == Status.PENDING]
+    notes = _obstacle_notes(console, pending)
     with_error = (
-        row["id"]
-        for row in rows
-        if row["status"] == Status.FAILED or row["state"] == State.RETRYING
+        job.pk
+        for job in jobs
+        if job.status == Status.FAILED or get_state(job, job.now) is State.RETRYING
     )
     for ids in batches(with_error):
         for pk, errors in console.jobs.filter(pk__in=ids).values_list("pk", "errors"):
             parts = (notes.get(pk), in_short(last_error(errors)))
             notes[pk] = "; ".join(filter(None, parts))
-    running = [row for row in rows if row["status"] == Status.RUNNING]
+    running = [job for job in jobs if job.status == Status.RUNNING]
     names = Worker.objects.using(console.database).live().values_list("name", flat=True)
     live = set(names) if running else set()
-    for row in running:
-        seen = "alive" if row["worker"] in live else "not seen for a minute"
-        asked = ", cancel requested" if row["cancel_requested_at"] else ""
-        notes[row["id"]] = f"{row['worker']} ({seen}){asked}"
+    for job in running:
+        seen = "alive" if job.worker in live else "not seen for a minute"
+        cancel = ", cancel requested" if job.cancel_requested_at else ""
+        notes[job.pk] = f"{job.worker} ({seen}){cancel}"
     return notes
 
 
-def _waits(console: Console, pending: list[dict[str, Any]]) -> dict[int, str]:
-    """Return by id each job's state, the key that blocks it, and whether its queue is paused."""
-    names = (
-        Queue.objects.using(console.database).paused().values_list("name", flat=True)
-    )
-    paused = set(names) if pending else set()
+def _obstacle_notes(console: Console, pending: list[ListedJob]) -> dict[int, str]:
+    """Return each job's state, the key that blocks it, and whether its queue is paused."""
+    queues = Queue.objects.using(console.database).paused()
+    paused = set(queues.values_list("name", flat=True)) if pending else set()
     notes = {}
-    for row in pending:
-        note = row["state"]
-        if row["blocked"] == Blocked.AWAITS_SLOT:
-            note += f" by key {row['concurrency_key']}"
-        notes[row["id"]] = f"{note}, queue paused" if row["queue"] in paused else note
+    for job in pending:
+        obstacles = get_obstacles(job, job.now, paused)
+        note = str(get_state(job, job.now))
+        if Obstacle.SLOT in obstacles:
+            note += f" by key {job.concurrency_key}"
+        if Obstacle.QUEUE_PAUSED in obstacles:
+            note += ", queue paused"
+        notes[job.pk] = note
     return notes
 
 
-def _job_cells(row: dict[str, Any]) -> tuple[Any, ...]:
-    return (
-        row["id"],
-        row["status"],
-        row["queue"],
-        row["task"],
-        row["dedup_id"],
-        f"{row['attempts']}/{row['max_attempts']}",
-        _when(row),
-    )
+def _job_cells(job: ListedJob) -> tuple[Any, ...]:
+    attempts = f"{job.attempts}/{job.max_attempts}"
+    return job.pk, job.status, job.queue, job.task, job.dedup_id, attempts, _when(job)
 
 
-def _when(row: dict[str, Any]) -> str:
-    """Return since or until when the row is as it is."""
-    if row["has_expired"]:
-        return f"expired {_ago(row, 'expires_at')} ago"
-    if row["status"] in FINAL:
-        return f"{_ago(row, 'finished_at')} ago"
-    if row["status"] == Status.RUNNING:
-        return f"for {_ago(row, 'last_attempted_at')}"
-    if row["run_at"] > row["now"]:
-        return f"in {span((row['run_at'] - row['now']).total_seconds())}"
-    was_blocked = (row["unblocked_at"] or row["run_at"]) > row["run_at"]
-    if was_blocked and row["state"] == State.READY:
-        # Time spent blocked is no wait for a worker.
-        return f"ready for {_ago(row, 'unblocked_at')}"
-    return f"due for {_ago(row, 'run_at')}"
+def _when(job: ListedJob) -> str:
+    """Return how long the job has been in its status, or how long until it is due."""
 
+    def since(at: datetime | None) -> str:
+        return "-" if at is None else span((job.now - at).total_seconds())
 
-def _ago(row: dict[str, Any], name: str) -> str:
-    since = row[name]
-    return "-" if since is None else span((row["now"] - since).total_seconds())
+    if has_expired(job, job.now):
+        return f"expired {since(job.expires_at)} ago"
+    if job.status in FINAL:
+        return f"{since(job.finished_at)} ago"
+    if job.status == Status.RUNNING:
+        return f"for {since(job.last_attempted_at)}"
+    obstacles = get_obstacles(job, job.now)
+    if Obstacle.NOT_DUE in obstacles:
+        return f"in {span((job.run_at - job.now).total_seconds())}"
+    if not obstacles and ready_since(job) > job.run_at:
+        return f"ready for {since(ready_since(job))}"
+    return f"due for {since(job.run_at)}"
 
 
 # --- jobs group

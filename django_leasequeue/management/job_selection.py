@@ -14,8 +14,11 @@ from django.db.models import Q, QuerySet
 
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.fields import NOW
+from django_leasequeue.jobs.obstacles import (
+    State,
+    in_state,
+)
 from django_leasequeue.jobs.queues import unknown_queue_message, unknown_queues
-from django_leasequeue.jobs.search import State, in_state
 from django_leasequeue.management.arguments import (
     a_limit,
     a_name,

@@ -11,10 +11,9 @@ from django.db.models import Count, Min, Q, QuerySet
 
 from django_leasequeue import clock
 from django_leasequeue.clock import local_time
-from django_leasequeue.db import DatabaseNow
+from django_leasequeue.jobs.obstacles import State, in_state
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
-from django_leasequeue.states import NOT_BLOCKED, Blocked
 from django_leasequeue.worker import output
 from django_leasequeue.worker.log import (
     FAILED,
@@ -172,33 +171,29 @@ def listed(counts: Counter[str]) -> str:
     return ", ".join(f"{counts[word]} {word}" for word in WORDS if counts[word])
 
 
-# Jobs that wait for nothing but their time and a worker.
-_FREE = Q(blocked__in=NOT_BLOCKED)
-
-
 def due_jobs(options: WorkerOptions) -> int:
     """Return how many jobs are due in the queues that the worker takes now."""
-    jobs: QuerySet[Job] = Job.objects.using(options.database).due().filter(_FREE)
+    jobs: QuerySet[Job] = Job.objects.using(options.database).filter(
+        in_state(State.READY)
+    )
     return jobs.filter(_selected(options.selection) & ~_paused(options)).count()
 
 
 def describe_remaining(options: WorkerOptions) -> str:
     """Return a sentence about the jobs that still wait, "" if there are none."""
-    selected, due = _selected(options.selection), Q(run_at__lte=DatabaseNow())
+    selected = _selected(options.selection)
     paused = selected & _paused(options)
     active = selected & ~paused
-    in_line = active & Q(blocked=Blocked.AWAITS_TURN)
-    behind, free = active & ~_FREE & ~in_line, active & _FREE
-    now, later = free & due, free & ~due
+    ready = in_state(State.READY)
+    later = in_state(State.SCHEDULED) | in_state(State.RETRYING)
     pending: QuerySet[Job] = Job.objects.using(options.database).pending()
     numbers = pending.aggregate(
-        due=Count("pk", filter=now),
-        later=Count("pk", filter=later),
-        behind=Count("pk", filter=behind),
-        in_line=Count("pk", filter=in_line),
+        due=Count("pk", filter=active & ready),
+        later=Count("pk", filter=active & later),
+        held_back=Count("pk", filter=active & ~ready & ~later),
         paused=Count("pk", filter=paused),
         others=Count("pk", filter=~selected),
-        next_at=Min("run_at", filter=later),
+        next_at=Min("run_at", filter=active & later),
     )
     next_at, names = numbers["next_at"], ""
     if numbers["paused"]:
@@ -207,8 +202,7 @@ def describe_remaining(options: WorkerOptions) -> str:
     words = {
         "due": "due",
         "later": f"not due yet (the next at {next_at and local_time(next_at)})",
-        "behind": "until other jobs have ended",
-        "in_line": "until their limits allow a start",
+        "held_back": "blocked by a limit or by other jobs",
         "paused": f"in paused queues ({names})",
         "others": "in queues that this worker does not take",
     }

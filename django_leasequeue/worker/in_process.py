@@ -19,18 +19,16 @@ from uuid import UUID
 
 from django.db import Error, connections, router
 from django.db.models import QuerySet
+from django.utils import translation
 
 from django_leasequeue import clock, db
-from django_leasequeue.clock import local_time
-from django_leasequeue.concurrency import limits_of, lines, slots
 from django_leasequeue.conf import conf
-from django_leasequeue.dedup import with_window
 from django_leasequeue.exceptions import JobNotRunnable
 from django_leasequeue.jobs.claim import Claim
 from django_leasequeue.jobs.claimed_job import ClaimedJob, new_token, terms_of
 from django_leasequeue.jobs.queues import shortest_lease
+from django_leasequeue.jobs.why import why_not_runnable
 from django_leasequeue.models import Job
-from django_leasequeue.states import GROUP_WAITS, NO_DEPENDENCY_WAIT, Blocked, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import output
 from django_leasequeue.worker.child import watchdog
@@ -259,19 +257,22 @@ class OneJobWorker(InProcess):
         """Do nothing: there is but one claim."""
 
     def _claim_it(self, token: UUID) -> Claim:
-        assert self._options.job is not None
-        jobs, ends = Job.objects.using(self._options.database), clock.now() + _PATIENCE
+        pk, database = self._options.job, self._options.database
+        assert pk is not None
+        rows: QuerySet[Job] = QuerySet(Job, using=database)
+        ends = clock.now() + _PATIENCE
         while True:
-            job = jobs.claim_job(self._options.job, token, self.name)
+            job = Job.objects.using(database).claim_job(pk, token, self.name)
             if job is not None:
                 return Claim([job], None)
-            row = with_window(jobs.filter(pk=self._options.job)).first()
-            if row is None or row.status != Status.PENDING or _is_blocked(row):
-                break
-            if row.has_expired or clock.now() >= ends:
-                break
+            # Exception messages are in English, whatever the project's language is.
+            with translation.override(None):
+                cause = why_not_runnable(rows, pk)
+            if cause is not None:
+                raise JobNotRunnable(pk, cause.sentence.removesuffix("."))
+            if clock.now() >= ends:
+                raise JobNotRunnable(pk, "Another transaction has locked the job")
             time.sleep(_PAUSE)
-        raise JobNotRunnable(self._options.job, _why_not(row, self._options.database))
 
 
 def run(job_id: int, using: str | None) -> str:
@@ -301,54 +302,3 @@ def run(job_id: int, using: str | None) -> str:
         finally:
             output.flush(single.stop.seconds_left(options.shutdown_timeout))
     return single.word
-
-
-def _why_not(row: Any, database: str) -> str:
-    """Return why the job could not be claimed, for people."""
-    if row is None:
-        return f"it does not exist in database {database!r}"
-    if row.status == Status.RUNNING:
-        until = local_time(row.processing_until)
-        if Job.objects.using(database).expired().filter(pk=row.pk).exists():
-            return (
-                f"the lease of {row.worker} ended at {until}; the next worker to poll will "
-                "recover the job"
-            )
-        return f"{row.worker} holds its lease until {until}"
-    if row.has_expired:
-        return f"it expired at {local_time(row.expires_at)}"
-    if row.status != Status.PENDING:
-        return f"it has ended: {row.status}, {local_time(row.finished_at)}"
-    if row.blocked in GROUP_WAITS:
-        return f"jobs of the group {row.after_group!r} are still pending or running"
-    if row.blocked == Blocked.AWAITS_JOBS:
-        return "it waits for the jobs that it follows"
-    if reached := _reached_limit(row):
-        return reached
-    if _is_blocked(row):
-        return "it waits for other jobs to finish"
-    return "another transaction has its row locked"
-
-
-def _is_blocked(row: Any) -> bool:
-    """Whether other jobs or a limit keep the job from being claimed, not just a lock."""
-    may_try = row.blocked in NO_DEPENDENCY_WAIT
-    return not may_try or bool(_reached_limit(row))
-
-
-def _reached_limit(row: Any) -> str | None:
-    """Return which of the job's limits allows no start now, for people; None if all do."""
-    jobs: QuerySet[Job] = QuerySet(Job, using=row._state.db)
-    limits = limits_of(row)
-    for rate, opens in lines.used_up_rates(jobs, limits).items():
-        return (
-            f"its rate key {rate.key!r} allows {rate.limit} start(s) in {rate.per:g} s; the "
-            f"next is possible at {local_time(opens)}"
-        )
-    for key, limit, per in limits:
-        if per is None and len(holders := slots.holders(jobs, key)) >= limit:
-            return (
-                f"its concurrency key {key!r} allows {limit} at a time, and it is the turn of "
-                f"job {', '.join(map(str, holders))}"
-            )
-    return None

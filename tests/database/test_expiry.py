@@ -166,7 +166,7 @@ def test_a_worker_does_not_spin_on_expired_jobs(monkeypatch):
 @commits
 def test_run_job_refuses_it():
     expire(job := dispatch())
-    with pytest.raises(JobNotRunnable, match="it expired at"):
+    with pytest.raises(JobNotRunnable, match="It expired at"):
         in_process.run(job.pk, None)
 
 

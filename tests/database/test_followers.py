@@ -259,7 +259,7 @@ def test_nothing_else_starts_it():
     job = follow(JobFactory(leased=True), delay=60)
     Job.objects.filter(pk=job.pk).run_now()
     Job.objects.filter(pk=job.pk).change(queue="night", args=[3, 4])
-    with pytest.raises(JobNotRunnable, match="jobs that it follows"):
+    with pytest.raises(JobNotRunnable, match="It follows"):
         run_job(job.pk)
     assert claim() == []
     assert {one.name: one.blocked for one in figures("default").queues}["night"] == 1

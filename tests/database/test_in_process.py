@@ -118,16 +118,11 @@ def test_a_run_that_does_not_succeed(error, attempts, word, status):
 @pytest.mark.parametrize(
     ("given", "why"),
     [
-        ({"leased": True}, "another worker holds its lease until {until}."),
-        (
-            {"expired": True},
-            "the lease of another worker ended at {until}; the next worker to poll "
-            "will recover the job.",
-        ),
-        ({"succeeded": True}, "it has ended: succeeded, {until}."),
-        ({"failed": True}, "it has ended: failed, {until}."),
-        ({"cancelled": True}, "it has ended: cancelled, {until}."),
-        ({"blocked": 9}, "it waits for other jobs to finish."),
+        ({"leased": True}, "another worker has it on a lease until {until}"),
+        ({"expired": True}, "The lease of another worker ended at {until} without"),
+        ({"succeeded": True}, "It has succeeded, at {until}."),
+        ({"failed": True}, "It has failed for good, at {until}"),
+        ({"cancelled": True}, "It was cancelled at {until}"),
     ],
     ids=str,
 )
@@ -148,15 +143,6 @@ def test_a_job_that_is_not_pending(given, why):
     assert row(job) == before
 
 
-def test_a_job_that_waits_for_a_group():
-    JobFactory(group="import")
-    job = tasks.add.using(after_group="import").dispatch(1, 2).job
-    with pytest.raises(
-        JobNotRunnable, match="jobs of the group 'import' are still pending or running"
-    ):
-        run_job(job.pk)
-
-
 def test_the_last_job_of_a_group_lets_go_what_waited_for_it():
     last = tasks.add.using(group="import").dispatch(1, 2).job
     job = tasks.add.using(after_group="import").dispatch(1, 2).job
@@ -168,7 +154,7 @@ def test_a_job_that_there_is_not():
     gone = JobFactory()
     gone_pk = gone.pk
     gone.delete()
-    with pytest.raises(JobNotRunnable, match="it does not exist in database 'default'"):
+    with pytest.raises(JobNotRunnable, match=f"no job {gone_pk} in database “default”"):
         run_job(gone_pk)
 
 
@@ -178,7 +164,7 @@ def test_a_row_that_another_session_has_locked(monkeypatch):
         pytest.skip("no row locks")
     job = JobFactory()
     monkeypatch.setattr(in_process, "_PATIENCE", 0.1)
-    with locked([job]), pytest.raises(JobNotRunnable, match="has its row locked"):
+    with locked([job]), pytest.raises(JobNotRunnable, match="has locked the job"):
         run_job(job.pk)
     monkeypatch.setattr(in_process, "_PATIENCE", DEADLINE)
     tried, real = threading.Event(), QUERYSET.claim_job

@@ -376,7 +376,7 @@ def test_the_admin_shows_limits_and_the_wait(admin_client):
 def test_run_job_counts_and_keeps_the_limit():
     first, second = dispatch(2)
     assert run_job(second) == "succeeded"
-    with pytest.raises(JobNotRunnable, match=r"'k' allows 1 start\(s\) in 3600 s"):
+    with pytest.raises(JobNotRunnable, match="“k”: at most 1 job starts in 3600 s"):
         run_job(first)
 
 

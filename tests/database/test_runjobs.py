@@ -469,7 +469,7 @@ def test_a_drain_runs_what_waits_for_a_group_once_that_is_done(drain_here):
     output = drain_here()
     assert "Draining: 2 jobs are due." in output
     assert "Drained: 3 succeeded. Still waiting: 2 jobs: 1 not due yet (" in output
-    assert output.endswith("), 1 until other jobs have ended.\n")
+    assert output.endswith("), 1 blocked by a limit or by other jobs.\n")
 
 
 def test_a_drain_that_is_stopped_tells_what_is_due_still(drain_here):

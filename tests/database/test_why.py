@@ -99,7 +99,7 @@ def test_a_status_of_a_newer_release(monkeypatch):
 
     def newer(rows, pk):
         seen = real(rows, pk)
-        seen.row["status"] = "parked"
+        seen.job.status = "parked"
         return seen
 
     monkeypatch.setattr("django_leasequeue.jobs.why.read_view", newer)
