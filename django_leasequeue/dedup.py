@@ -3,11 +3,13 @@
 Here too: the checks of values that every database has to store, such as names of queues.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import StrEnum
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from django.db import models
 from django.db.models import F, Q
@@ -16,6 +18,9 @@ from django.db.models.functions import Coalesce
 from django_leasequeue import db
 from django_leasequeue.clock import Duration, seconds
 from django_leasequeue.states import FINAL
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 # Characters of a dedup id.
 MAX_LENGTH = 510
@@ -122,7 +127,7 @@ def expired() -> Q:
     return Q(started_at__isnull=True, expires_at__isnull=False, expires_at__lte=end)
 
 
-def has_expired(job: Any, now: datetime) -> bool:
+def has_expired(job: Job, now: datetime) -> bool:
     """Return expired() for an instance. `now`: the database's time."""
     if job.expires_at is None or job.started_at is not None:
         return False

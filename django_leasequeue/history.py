@@ -3,12 +3,14 @@
 A row does not keep every detail. Where something is missing, an event says so.
 """
 
+from __future__ import annotations
+
 import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from enum import StrEnum
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from django.db.models import F, QuerySet, TextField
 from django.db.models.functions import Left
@@ -29,6 +31,20 @@ from django_leasequeue.states import Status
 from django_leasequeue.tasks import job_spec
 from django_leasequeue.tasks.errors import clean_text
 from django_leasequeue.tasks.redaction import Redaction
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job, Step
+
+    class TimedJob(Job):
+        """For type checkers: a job annotated with the database's time at the read."""
+
+        read_at: datetime
+
+    class StepWithHead(Step):
+        """For type checkers: a step annotated with the beginning of its result."""
+
+        head: str | None
+
 
 # How many steps are read, the newest, and how many characters of each result.
 MOST_STEPS = 100
@@ -102,13 +118,13 @@ class Event:
         }
 
 
-def read(rows: QuerySet[Any], pk: Any) -> list[Event]:
+def read(rows: QuerySet[Job], pk: int) -> list[Event]:
     """Return the timeline of the job of this id, empty if it has no row. Two statements."""
     job = rows.filter(pk=pk).annotate(read_at=NOW).order_by().first()
-    return [] if job is None else timeline(job, steps_of(job))
+    return [] if job is None else timeline(cast("TimedJob", job), steps_of(job))
 
 
-def steps_of(job: Any) -> list[Any]:
+def steps_of(job: Job) -> list[StepWithHead]:
     """Return the newest steps of all rounds of a job, one more than are shown.
 
     Instances, newest first, with the beginning of the result's JSON as `head`, so that a long
@@ -118,10 +134,10 @@ def steps_of(job: Any) -> list[Any]:
         return []
     head = Left(F("result"), LONGEST_RESULT + 1, output_field=TextField())
     steps = job.steps.using(job._state.db).annotate(head=head).defer("result")
-    return list(steps.order_by("-id")[: MOST_STEPS + 1])
+    return cast("list[StepWithHead]", list(steps.order_by("-id")[: MOST_STEPS + 1]))
 
 
-def result_of(step: Any, redaction: Redaction | None = None) -> str:
+def result_of(step: StepWithHead, redaction: Redaction | None = None) -> str:
     """Return the beginning of a step's result as text, without what its task hides."""
     head = json.dumps(None) if step.head is None else step.head
     if redaction is not None:
@@ -130,7 +146,9 @@ def result_of(step: Any, redaction: Redaction | None = None) -> str:
 
 
 def timeline(
-    job: Any, found: list[Any], result: Callable[[Any], str] = result_of
+    job: TimedJob,
+    found: list[StepWithHead],
+    result: Callable[[StepWithHead], str] = result_of,
 ) -> list[Event]:
     """Return the events of a job, the earliest first; future ones come last.
 
@@ -156,7 +174,7 @@ def timeline(
     return [event for *_, event in sorted(timed, key=lambda one: one[:2])]
 
 
-def _guess(job: Any, kind: Kind, before: datetime, now: datetime) -> datetime:
+def _guess(job: Job, kind: Kind, before: datetime, now: datetime) -> datetime:
     """Return a time by which to sort an event without one: `before`, if no better is known."""
     if kind == Kind.MORE_CLAIMS:
         return job.last_attempted_at or before
@@ -176,7 +194,7 @@ def _rank(kind: Kind) -> int:
 # How a job came to be, and when it was due
 
 
-def begun(job: Any, now: datetime) -> Iterator[Event]:
+def begun(job: Job, now: datetime) -> Iterator[Event]:
     """Yield the dispatch, later ones that made no job because of it, and when it was due."""
     yield _dispatched(job)
     if job.suppressed:
@@ -204,7 +222,7 @@ def _expired(at: datetime | None) -> Event:
     return Event(at, Kind.EXPIRED, _("Expired before it started."))
 
 
-def _dispatched(job: Any) -> Event:
+def _dispatched(job: Job) -> Event:
     by, schedule, tick = job.dispatched_by, job.schedule, job.tick
     data = {"by": by, "job": job_spec.job_of(by), "schedule": schedule, "tick": tick}
     words = {"by": by, "schedule": schedule, "tick": tick and local_time(tick)}
@@ -225,7 +243,7 @@ def _dispatched(job: Any) -> Event:
     )
 
 
-def _due(job: Any, now: datetime) -> Iterator[Event]:
+def _due(job: Job, now: datetime) -> Iterator[Event]:
     if job.expires_at and job.started_at is None and job.expires_at <= job.run_at:
         return  # it expires before its time comes
     if job.run_at > now and job.status == Status.PENDING:
@@ -247,7 +265,7 @@ def _due(job: Any, now: datetime) -> Iterator[Event]:
 # What people or its own task did to a job, and its being given back
 
 
-def by_hand(job: Any) -> Iterator[Event]:
+def by_hand(job: Job) -> Iterator[Event]:
     """Yield what people or its own task did to it, and when it was given back, from its events.
 
     Entries of kinds that only a newer release knows are left out.
@@ -321,7 +339,7 @@ def _cancelled_by_task(reason: str) -> tuple[str, str]:
     return _("Cancelled by its own task: %(reason)s") % words, detail
 
 
-def _former(job: Any, was: Any) -> str:
+def _former(job: Job, was: object) -> str:
     """Return what a job was before a change, by the names of the columns for people."""
     values = was if isinstance(was, dict) else {}
     names = {field.name: field.verbose_name for field in job._meta.concrete_fields}
@@ -330,7 +348,7 @@ def _former(job: Any, was: Any) -> str:
     )
 
 
-def _shown(value: Any) -> str:
+def _shown(value: object) -> str:
     at = instant(value)
     if at is not None:
         return local_time(at)
@@ -372,7 +390,7 @@ class _Claim(NamedTuple):
     attempt: int | None
 
 
-def claims(job: Any, now: datetime) -> Iterator[Event]:
+def claims(job: Job, now: datetime) -> Iterator[Event]:
     """Yield each claim that is known, how many others there were, and the lease."""
     known = _known(job)
     for at, claim in known.items():
@@ -392,11 +410,11 @@ def claims(job: Any, now: datetime) -> Iterator[Event]:
         workers = sorted(set(job.worker_ids.split("\n")) - {""})
         data["workers"] = workers
         yield Event(None, Kind.MORE_CLAIMS, sentence % data, ", ".join(workers), data)
-    if job.status == Status.RUNNING:
-        yield _lease(job, now)
+    if job.status == Status.RUNNING and job.processing_until is not None:
+        yield _lease(job, job.processing_until, now)
 
 
-def _known(job: Any) -> dict[datetime, _Claim]:
+def _known(job: Job) -> dict[datetime, _Claim]:
     """Return by time the claims of which the row tells: the first, the last, and failed ones."""
     found: dict[datetime, _Claim] = {}
     if job.started_at is not None:
@@ -426,8 +444,8 @@ def _known_of(words: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in words.items() if value is not None}
 
 
-def _lease(job: Any, now: datetime) -> Event:
-    until, since = job.processing_until, job.last_attempted_at
+def _lease(job: Job, until: datetime, now: datetime) -> Event:
+    since = job.last_attempted_at
     held = (until - since).total_seconds() if since else 0.0
     renewed = held > conf.lease(job.queue) + 1
     data = {"worker": job.worker, "until": until, "renewed": renewed}
@@ -444,7 +462,7 @@ def _lease(job: Any, now: datetime) -> Event:
 # Failed attempts and lost workers
 
 
-def failures(job: Any) -> Iterator[Event]:
+def failures(job: Job) -> Iterator[Event]:
     """Yield failed attempts, with their tracebacks, and workers that were lost."""
     found = job.errors if isinstance(job.errors, list) else [job.errors]
     for entry in found:
@@ -494,7 +512,9 @@ def _facts(entry: dict[str, Any]) -> dict[str, Any]:
 # Steps, progress and the end
 
 
-def steps(job: Any, found: list[Any], result: Callable[[Any], str]) -> Iterator[Event]:
+def steps(
+    job: Job, found: list[StepWithHead], result: Callable[[StepWithHead], str]
+) -> Iterator[Event]:
     """Yield the newest steps of the job, and whether there are earlier ones."""
     if len(found) > MOST_STEPS:
         yield Event(None, Kind.MORE_STEPS, _("There are earlier steps."))
@@ -510,7 +530,7 @@ def steps(job: Any, found: list[Any], result: Callable[[Any], str]) -> Iterator[
         yield Event(step.recorded_at, Kind.STEP, sentence % words, result(step), data)
 
 
-def progress(job: Any) -> Iterator[Event]:
+def progress(job: Job) -> Iterator[Event]:
     """Yield its latest progress, whose time is not kept."""
     said = job.progress
     if said is None:
@@ -527,15 +547,15 @@ def progress(job: Any) -> Iterator[Event]:
     )
 
 
-def run_time(job: Any) -> timedelta | None:
+def run_time(job: Job) -> timedelta | None:
     """Return how long the last run of a finished job took; None if it never ran."""
     claimed_at = job.last_attempted_at
     if claimed_at is None:
         return None
     if job.run_started_at is not None and job.run_started_at >= claimed_at:
-        return timedelta(seconds=job.run_seconds)
+        return timedelta(seconds=job.run_seconds or 0)
     # Workers of release 0.1.0 store no run time, nor does a worker that dies.
-    return job.finished_at - claimed_at
+    return None if job.finished_at is None else job.finished_at - claimed_at
 
 
 def fine_span(seconds: float) -> str:
@@ -544,7 +564,7 @@ def fine_span(seconds: float) -> str:
     return span(seconds) if seconds >= 1 else _("%(n)d ms") % {"n": seconds * 1000}
 
 
-def ended(job: Any) -> Iterator[Event]:
+def ended(job: Job) -> Iterator[Event]:
     """Yield the end of a job that has ended, unless its events have that already."""
     if job.finished_at is None:
         return
@@ -565,7 +585,7 @@ def ended(job: Any) -> Iterator[Event]:
         yield Event(job.finished_at, Kind.CANCELLED, _("Cancelled."), data=data)
 
 
-def _has_cancel_event(job: Any) -> bool:
+def _has_cancel_event(job: Job) -> bool:
     entries = row_updates.read(job.events)
     return bool(entries) and entries[-1]["kind"] in (
         row_updates.CANCELLED,

@@ -5,7 +5,6 @@ The list of jobs counts only its newest rows, so its cost does not grow with the
 
 import logging
 from collections.abc import Callable, Collection, Iterable
-from datetime import datetime
 from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import urlencode
 
@@ -192,15 +191,15 @@ def may(request: HttpRequest, permission: str) -> bool:
 
 
 if TYPE_CHECKING:
+    from django_leasequeue.history import StepWithHead, TimedJob
     from django_leasequeue.tasks.redaction import Redaction
 
-    class JobRow(Job):
+    class JobRow(TimedJob):
         """For type checkers: a job with what the admin's queryset, `display` and its page add."""
 
-        read_at: datetime
         may_be_seen: bool
         redaction: Redaction | None
-        newest_steps: list[Any]
+        newest_steps: list[StepWithHead]
         last_error: str
         worker_is_live: bool
         obstacles: list[Obstacle]

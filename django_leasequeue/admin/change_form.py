@@ -83,7 +83,7 @@ class ChangeForm(forms.Form):
     def __init__(
         self,
         data: Mapping[str, Any] | None,
-        jobs: QuerySet[Any],
+        jobs: QuerySet[Job],
         ids: list[int],
         *,
         job: JobRow | None,

@@ -361,7 +361,7 @@ def steps_of(job: JobRow) -> list[Step]:
     return [step for step in all_steps(job) if step.round == job.round]
 
 
-def all_steps(job: JobRow) -> list[Step]:
+def all_steps(job: JobRow) -> list["history.StepWithHead"]:
     """Return the newest steps of all rounds; read once, and only if the job was ever run."""
     found = job.__dict__.get("newest_steps")
     if found is None:

@@ -7,7 +7,6 @@ is the box above the list; the periods are the years, months, days and hours the
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Any
 
 from django.db.models import QuerySet
 from django.utils import formats, timezone
@@ -154,7 +153,7 @@ def _between(first: datetime, last: datetime, unit: str) -> list[Period]:
     return found
 
 
-def range_of(jobs: QuerySet[Any], period: Period) -> tuple[int, int]:
+def range_of(jobs: QuerySet[Job], period: Period) -> tuple[int, int]:
     """Return ids (low, high): all jobs dispatched in the period are from `low` to below `high`."""
     start, end = period.bounds()
     (low, _), (_, high) = db.key_ranges(

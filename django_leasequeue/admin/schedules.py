@@ -204,7 +204,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     # Capitalised, because the column "next tick" has another translation.
     @admin.display(description=gettext_lazy("Next tick"))
-    def next_firing(self, schedule: Any) -> str:
+    def next_firing(self, schedule: "firing.TimedSchedule") -> str:
         """The next tick, in the viewer's zone; or what keeps it from making jobs."""
         if schedule.state == "broken":
             # The tick that it fails at is past.
@@ -222,7 +222,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         return display.link(url, schedule.last_job)
 
     @admin.display(description=gettext_lazy("Next ticks"))
-    def next_firings(self, schedule: Any) -> str:
+    def next_firings(self, schedule: "firing.TimedSchedule") -> str:
         """A table of the next ticks, in the schedule's zone and in that of the page."""
         start = max(schedule.read_at, firing.counted_from(schedule))
         try:

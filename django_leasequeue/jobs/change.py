@@ -54,13 +54,33 @@ _DATA = ("args", "kwargs")
 _TOLD = ("queue", "priority", "run_at", "max_attempts", *_DATA)
 # Characters of the JSON of former arguments that the event keeps; of longer ones it has "…".
 LONGEST_DATA = 500
-# What is read of each row, beside the arguments where these are to change.
-_READ = (
-    *("pk", "task", "queue", "priority", "run_at", "max_attempts"),
-    *("dedup_id", "concurrency_key", "concurrency_limit", "blocked", "claims"),
-    *("released_dedup_id", "dedup_hold", "dedup_ttl", "dedup_until"),
-    *("limits", "expires_at", "started_at"),
-)
+
+
+class _PendingJob(NamedTuple):
+    """The columns that a change reads. `args` and `kwargs` are read only if they are to change."""
+
+    pk: int
+    task: str
+    queue: str
+    priority: int
+    run_at: datetime
+    max_attempts: int
+    dedup_id: str | None
+    concurrency_key: str | None
+    concurrency_limit: int | None
+    blocked: int
+    claims: int
+    released_dedup_id: str | None
+    dedup_hold: str
+    dedup_ttl: timedelta | None
+    dedup_until: datetime | None
+    limits: Any
+    expires_at: datetime | None
+    started_at: datetime | None
+    # The database's time at the read.
+    now: datetime
+    args: Any
+    kwargs: Any
 
 
 class ChangeResult(NamedTuple):
@@ -153,7 +173,7 @@ class Wanted:
             for job in found.annotate(now=NOW).values_list(*columns, named=True):
                 self._refuse_if_due_too_late(job)
 
-    def _refuse_if_due_too_late(self, job: Any) -> None:
+    def _refuse_if_due_too_late(self, job: _PendingJob) -> None:
         due = job.now + self._delay if self._delay else self._columns.get("run_at")
         if due is None or job.expires_at is None or job.started_at is not None:
             return
@@ -163,7 +183,7 @@ class Wanted:
                 f"be due until {due}. Choose an earlier time, or dispatch a new job."
             )
 
-    def columns_for(self, job: Any) -> dict[str, Any]:
+    def columns_for(self, job: _PendingJob) -> dict[str, Any]:
         """Return the columns that change in this row; none if it is so already."""
         new = dict(self._columns)
         if self._delay is not None:
@@ -186,7 +206,7 @@ class Wanted:
             if repr(value) != repr(getattr(job, name))
         }
 
-    def _arguments_for(self, job: Any) -> dict[str, Any]:
+    def _arguments_for(self, job: _PendingJob) -> dict[str, Any]:
         """Return the new arguments, and the dedup id that goes with them.
 
         That is the task's own, made anew; one that the dispatch gave stays.
@@ -203,7 +223,7 @@ class Wanted:
             new |= _dedup_columns(made.dedup, job.now)
         return new
 
-    def _limits_for(self, job: Any) -> list[Limit]:
+    def _limits_for(self, job: _PendingJob) -> list[Limit]:
         """Return the job's limits, with those of its task made anew for the new arguments."""
         task, made = registry.resolve(job.task), self._dispatch_of(job.task).values
         try:
@@ -361,23 +381,24 @@ def _change_with_id(
     return Fate.DONE, None
 
 
-def _locked(selection: Selection, wanted: Wanted, ids: list[int]) -> list[Any]:
+def _locked(selection: Selection, wanted: Wanted, ids: list[int]) -> list[_PendingJob]:
     """Lock those of these jobs that are pending and that no other transaction has locked."""
-    columns = _READ + (_DATA if wanted.has_arguments else ())
+    unread = () if wanted.has_arguments else _DATA
+    columns = [name for name in _PendingJob._fields if name not in unread]
     pending = db.with_ids(selection.rows, ids, status=Status.PENDING).order_by("pk")
-    return selection.lock(
-        pending.annotate(now=NOW).values_list(*columns, "now", named=True)
-    )
+    return selection.lock(pending.annotate(now=NOW).values_list(*columns, named=True))
 
 
-def _needed_id(job: Any, new: dict[str, Any]) -> tuple[str, str] | None:
+def _needed_id(job: _PendingJob, new: dict[str, Any]) -> tuple[str, str] | None:
     """Return (queue, dedup id) if the job is to have one that it has not; else None."""
     queue, dedup_id = new.get("queue", job.queue), new.get("dedup_id", job.dedup_id)
     is_new = (queue, dedup_id) != (job.queue, job.dedup_id)
     return (queue, dedup_id) if is_new and dedup_id is not None else None
 
 
-def _write(rows: QuerySet[Job], found: list[tuple[Any, dict[str, Any]]]) -> None:
+def _write(
+    rows: QuerySet[Job], found: list[tuple[_PendingJob, dict[str, Any]]]
+) -> None:
     """Write the new columns of jobs that the transaction has locked."""
     claimed = [job.pk for job, new in found if job.claims and set(new) & set(_DATA)]
     with_steps = _with_steps(rows, claimed)
@@ -404,16 +425,17 @@ def _write(rows: QuerySet[Job], found: list[tuple[Any, dict[str, Any]]]) -> None
     keys = Counter(
         job.concurrency_key
         for job, new in found
-        if job.blocked == Blocked.NO and ("queue" in new or _gives_up_slot(job, new))
+        if job.concurrency_key is not None
+        and job.blocked == Blocked.NO
+        and ("queue" in new or _gives_up_slot(job, new))
     )
-    del keys[None]
     slots.freed_on_commit(rows, keys)
     if any("queue" in new for _, new in found):
         # Its workers may sleep; of a job that was due before, no trigger tells them.
         db.notify_workers(rows.db, rows.model._meta.db_table)
 
 
-def _gives_up_slot(job: Any, new: dict[str, Any]) -> bool:
+def _gives_up_slot(job: _PendingJob, new: dict[str, Any]) -> bool:
     """Whether it need not wait for a slot any more: it has another key, or is due later."""
     if job.limits is not None and {"queue", "priority", "run_at"} & new.keys():
         return True  # it needs another place in its line
@@ -429,7 +451,7 @@ def _with_steps(rows: QuerySet[Job], ids: list[int]) -> set[int]:
     return set(found.values_list("pk", flat=True))
 
 
-def _before(job: Any, new: dict[str, Any]) -> dict[str, Any]:
+def _before(job: _PendingJob, new: dict[str, Any]) -> dict[str, Any]:
     """Return what the job was, as its event keeps it: without what its task hides."""
     was = {name: getattr(job, name) for name in _TOLD if name in new}
     if "run_at" in was:

@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.db import transaction
-from django.db.models import F, Q, QuerySet, Value
+from django.db.models import Expression, F, Q, QuerySet, Value
 from django.db.models.functions import Least
 
 from django_leasequeue import clock, db
@@ -115,7 +115,7 @@ def plan_checks(rows: QuerySet[Job], times: dict[int, datetime | timedelta]) -> 
     )
 
 
-def _check_at(when: datetime | timedelta) -> Any:
+def _check_at(when: datetime | timedelta) -> Expression:
     if isinstance(when, timedelta):
         return db.DatabaseNow(min(when, _AT_THE_LATEST))
     field = UTCDateTimeField()

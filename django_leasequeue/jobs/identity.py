@@ -5,12 +5,17 @@ after a rollback. An instance that was read before then must not act on the new 
 identified by its id together with its random `nonce`.
 """
 
-from typing import Any
+from __future__ import annotations
 
-from django.db.models import Model, Q
+from typing import TYPE_CHECKING, Any
+
+from django.db.models import Q
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 
-def identity_of(job: Model) -> dict[str, Any]:
+def identity_of(job: Job) -> dict[str, Any]:
     """Return the field values that identify this instance's job.
 
     Only the id is known of an instance that was made by hand or read without its nonce.
@@ -20,6 +25,6 @@ def identity_of(job: Model) -> dict[str, Any]:
     return {"pk": job.pk, "nonce": job.__dict__["nonce"]}
 
 
-def same_job(job: Model) -> Q:
+def same_job(job: Job) -> Q:
     """Return the condition that a row is this instance's job."""
     return Q(**identity_of(job))

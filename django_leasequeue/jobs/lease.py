@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
+from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
@@ -23,6 +24,7 @@ from django_leasequeue.jobs.actions import in_batches
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.row_updates import (
     BY_HAND,
+    RunningJobRow,
     not_started,
     release_columns,
     requests_of,
@@ -158,7 +160,7 @@ def _start_anew(lease: float, found: QuerySet[Job]) -> int:
 def release(
     rows: QuerySet[Job],
     token: UUID,
-    ids: Any = None,
+    ids: Iterable[int] | None = None,
     death: str | None = None,
     solo: bool = False,
     why: str | None = None,
@@ -177,7 +179,12 @@ def release(
 
 
 def _release(
-    rows: QuerySet[Job], token: UUID, ids: Any, death: Any, solo: bool, why: str | None
+    rows: QuerySet[Job],
+    token: UUID,
+    ids: Iterable[int] | None,
+    death: str | None,
+    solo: bool,
+    why: str | None,
 ) -> set[int]:
     found = rows.filter(processing_token=token, status=Status.RUNNING).order_by()
     if ids is not None:
@@ -203,7 +210,7 @@ def _give_back(
     solo: bool,
     why: str | None,
     found: QuerySet[Job],
-) -> list[Any]:
+) -> list[RunningJobRow]:
     """Give back those of these jobs that are not locked; return their rows."""
     released: set[int] = set()
     locked = db.lock_available(rows_to_release(found.order_by("pk")))
@@ -220,7 +227,9 @@ def _mine(token: UUID) -> dict[str, Any]:
     return {"processing_token": token, "status": Status.RUNNING}
 
 
-def _alike(found: Iterable[Any], death: str | None, why: str | None) -> Any:
+def _alike(
+    found: Iterable[RunningJobRow], death: str | None, why: str | None
+) -> Iterable[tuple[tuple[float, datetime | None, int | None], list[RunningJobRow]]]:
     """Return the rows in groups that share an update; nearly always it is one group."""
     groups = defaultdict(list)
     for row in found:

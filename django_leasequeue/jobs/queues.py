@@ -128,7 +128,7 @@ def _written(rows: QuerySet[Queue], values: dict[str, Any]) -> bool:
     return db.retry_transient(rows.db, RERUN_FOR, rows.update, **values) == 1
 
 
-def _checked_text(argument: str, text: Any) -> str:
+def _checked_text(argument: str, text: object) -> str:
     if isinstance(text, str):
         return text
     such = ", such as user.get_username()" if argument == "by" else ""

@@ -303,5 +303,5 @@ def _run_now(selection: Selection, rows: QuerySet[Job], ids: list[int]) -> RunNo
     )
 
 
-def _delayed(rows: QuerySet[Job], ids: Any) -> QuerySet[Job]:
+def _delayed(rows: QuerySet[Job], ids: Iterable[int]) -> QuerySet[Job]:
     return db.with_ids(rows, ids, status=Status.PENDING, run_at__gt=db.DatabaseNow())

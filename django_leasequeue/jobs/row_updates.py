@@ -8,13 +8,17 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
+from uuid import UUID
 
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import (
     Case,
+    Expression,
     F,
+    Field,
     FloatField,
     Func,
     QuerySet,
@@ -24,6 +28,7 @@ from django.db.models import (
     When,
 )
 from django.db.models.functions import Coalesce, Concat, Right
+from django.db.models.sql.compiler import SQLCompiler
 
 from django_leasequeue import db
 from django_leasequeue.conf import conf
@@ -152,14 +157,14 @@ def _pending(delay: timedelta) -> dict[str, Any]:
     return {"run_at": db.DatabaseNow(delay), **NOT_SOLO, "status": Status.PENDING}
 
 
-def results_of(group: list[tuple[ClaimedJob, Outcome]]) -> Any:
+def results_of(group: list[tuple[ClaimedJob, Outcome]]) -> Expression | None:
     """Return one expression for the results of all these successes."""
     return _by_job(
         {job.id: done.result for job, done in group if isinstance(done, Succeeded)}
     )
 
 
-def progress_of(group: list[tuple[ClaimedJob, Outcome]]) -> Any:
+def progress_of(group: list[tuple[ClaimedJob, Outcome]]) -> Expression | None:
     """Return one expression for the progress of all these runs, each of which has some to store."""
     return _by_job({job.id: job.unstored_progress for job, _ in group})
 
@@ -179,7 +184,7 @@ def run_times_of(group: list[tuple[ClaimedJob, Outcome]]) -> dict[str, Any]:
     }
 
 
-def _by_job(texts: dict[int, str | None]) -> Any:
+def _by_job(texts: dict[int, str | None]) -> Expression | None:
     """Return one expression for the texts of jobs by id; a text that is None becomes NULL."""
     if len(set(texts.values())) > 1:
         return _ValueByKey(texts, TextField())
@@ -193,11 +198,13 @@ class _ValueByKey(Func):
     Django takes longer to compile a When() than a worker takes to run a short job.
     """
 
-    def __init__(self, values: dict[int, Any], field: Any) -> None:
+    def __init__(self, values: Mapping[int, object], field: Field[Any, Any]) -> None:
         super().__init__(F("pk"), output_field=field)
         self._values = {pk: value for pk, value in values.items() if value is not None}
 
-    def as_sql(self, compiler: Any, connection: Any, *_: Any, **__: Any) -> Any:
+    def as_sql(
+        self, compiler: SQLCompiler, connection: BaseDatabaseWrapper, *_: Any, **__: Any
+    ) -> tuple[str, Any]:
         key, _ = compiler.compile(self.source_expressions[0])
         cases = " ".join(f"WHEN {int(pk)} THEN %s" for pk in self._values)
         prepare = self.output_field.get_db_prep_value
@@ -208,35 +215,39 @@ class _ValueByKey(Func):
 # What follows a run without an outcome, and what ends or restarts a job
 
 
-def rows_to_release(rows: QuerySet[Job]) -> QuerySet[Job, Any]:
-    """Return the rows with the columns that release_columns() and its callers read."""
-    return rows.annotate(now=NOW).values_list(
-        "pk",
-        "queue",
-        "processing_token",
-        "claims",
-        "rerun",
-        "cancel_requested_at",
-        "superseded_by",
-        "errors",
-        "attempts",
-        "suspect",
-        "worker",
-        "concurrency_key",
-        "limits",
-        "last_attempted_at",
-        "now",
-        named=True,
-    )
+class RunningJobRow(NamedTuple):
+    """The columns of a running job that release_columns() and its callers read."""
+
+    pk: int
+    queue: str
+    processing_token: UUID
+    claims: int
+    rerun: bool
+    cancel_requested_at: datetime | None
+    superseded_by: int | None
+    errors: Any
+    attempts: int
+    suspect: int
+    worker: str
+    concurrency_key: str | None
+    limits: Any
+    last_attempted_at: datetime | None
+    # The database's time at the read.
+    now: datetime
 
 
-def requests_of(row: Any) -> tuple[bool, bool, int | None]:
+def rows_to_release(rows: QuerySet[Job]) -> QuerySet[Job, RunningJobRow]:
+    """Return the jobs as named tuples with the fields of RunningJobRow."""
+    return rows.annotate(now=NOW).values_list(*RunningJobRow._fields, named=True)
+
+
+def requests_of(row: RunningJobRow) -> tuple[bool, bool, int | None]:
     """Return what was asked of a running job; jobs with equal requests are released alike."""
     return row.rerun, row.cancel_requested_at is not None, row.superseded_by
 
 
 def release_columns(
-    row: Any, death: str | None, solo: bool = False, why: str | None = None
+    row: RunningJobRow, death: str | None, solo: bool = False, why: str | None = None
 ) -> dict[str, Any]:
     """Return the columns of a job that is given back, after a stop or the loss of its worker.
 
@@ -353,7 +364,7 @@ def unblocked() -> Case:
     )
 
 
-def without_limit_wait(limits: Any) -> Case:
+def without_limit_wait(limits: object) -> Case:
     """Return the column `blocked` without the wait for a limit, and with any other wait.
 
     `limits`: that column, as the same update leaves it.
@@ -371,7 +382,7 @@ def without_limit_wait(limits: Any) -> Case:
 # The list of errors on a job's row
 
 
-def errors_with(errors: Any, entry: Entry, cap: int) -> list[Entry]:
+def errors_with(errors: object, entry: Entry, cap: int) -> list[Entry]:
     """Return `errors` with `entry` added as the newest, and of these the `cap` newest.
 
     An entry from repeatable() replaces one of its kind right before it and adds up their
@@ -392,13 +403,13 @@ def repeatable(entry: Entry, round: int) -> Entry:
     return {**entry, "round": round, "times": 1}
 
 
-def times_in_a_row(errors: Any, entry: Entry) -> int:
+def times_in_a_row(errors: object, entry: Entry) -> int:
     """Return how many of the newest errors in a row are of a repeatable entry's kind."""
     last = errors[-1] if isinstance(errors, list) and errors else {}
     return last["times"] if _alike(last, entry) else 0
 
 
-def _alike(last: Any, entry: Entry) -> bool:
+def _alike(last: object, entry: Entry) -> bool:
     return (
         isinstance(last, dict)
         and isinstance(last.get("times"), int)
@@ -479,7 +490,9 @@ def _event_line(kind: str, at: datetime, facts: dict[str, Any]) -> str:
     return _line({"kind": kind, "at": at.astimezone(UTC).isoformat(), **known})
 
 
-def _with_line(line: Any, before: Any = None) -> dict[str, Any]:
+def _with_line(
+    line: Expression | None, before: Expression | None = None
+) -> dict[str, Any]:
     if before is None:
         before = Coalesce(F("events"), Value(""), output_field=TextField())
     return {"events": Right(Concat(before, line, output_field=TextField()), LONGEST)}
@@ -521,7 +534,7 @@ def events_by_user(
     return _with_line(_by_job(lines))
 
 
-def read(text: Any) -> list[dict[str, Any]]:
+def read(text: str | None) -> list[dict[str, Any]]:
     """Return the entries of a row's events, oldest first, without lines that can't be read."""
     found = []
     for line in text.splitlines() if isinstance(text, str) else ():
@@ -534,7 +547,7 @@ def read(text: Any) -> list[dict[str, Any]]:
     return found
 
 
-def reason_of_task(events: Any) -> str | None:
+def reason_of_task(events: str | None) -> str | None:
     """Return why a cancelled job's own task has cancelled it, "" for no reason; None if it did not.
 
     `events`: the column of the job's row.
@@ -545,7 +558,7 @@ def reason_of_task(events: Any) -> str | None:
     return reason if isinstance(reason, str) else None
 
 
-def why_result_not_stored(events: Any, round: int) -> str:
+def why_result_not_stored(events: str | None, round: int) -> str:
     """Return why the result of this round was dropped; "" if the column `events` doesn't say."""
     for entry in read(events):
         if entry["kind"] == RESULT_NOT_STORED and entry.get("round") == round:
@@ -553,17 +566,17 @@ def why_result_not_stored(events: Any, round: int) -> str:
     return ""
 
 
-def had_stalled_worker(events: Any) -> bool:
+def had_stalled_worker(events: str | None) -> bool:
     """Whether a job was ever released because its worker stalled. `events`: its row's column."""
     return any(entry.get("why") == WORKER_STALLED for entry in read(events))
 
 
-def ended_by_expiry(events: Any) -> bool:
+def ended_by_expiry(events: str | None) -> bool:
     """Whether a cancelled job was cancelled because it expired. `events`: the column of its row."""
     return any(entry["kind"] == EXPIRED for entry in read(events)[-1:])
 
 
-def failure_before(events: Any) -> dict[str, Any] | None:
+def failure_before(events: str | None) -> dict[str, Any] | None:
     """Return whose failure has cancelled a follower; None if something else has ended it.
 
     "job" and "status" are of the job that did not succeed. "predecessor" is the one that this job
@@ -577,7 +590,7 @@ def failure_before(events: Any) -> dict[str, Any] | None:
     return {**failure, "group": last["group"]} if "group" in last else failure
 
 
-def reason_of_cancel(events: Any) -> str | None:
+def reason_of_cancel(events: str | None) -> str | None:
     """Return why a job was cancelled, for an exception's message; None if no reason is kept."""
     failure = failure_before(events)
     if failure is None:
@@ -588,7 +601,7 @@ def reason_of_cancel(events: Any) -> str | None:
     return f"it follows job {failure['job']}, which {verb} {failure['status']}"
 
 
-def without_data(events: Any, hidden: str) -> Any:
+def without_data(events: str | None, hidden: str) -> str | None:
     """Return the column `events` with `hidden` in place of a task's reasons and former arguments.
 
     Without lines that can't be read: one that was cut may be the end of a reason.

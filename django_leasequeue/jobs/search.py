@@ -92,7 +92,7 @@ class Search:
         return not self._spellings.isdisjoint(map(_stored, values))
 
 
-def _stored(value: Any) -> str:
+def _stored(value: object) -> str:
     return json.dumps(value, separators=(",", ":"))
 
 

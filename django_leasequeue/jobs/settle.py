@@ -12,7 +12,7 @@ transaction that locks their rows.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from enum import Enum
 from functools import partial
 from itertools import groupby
@@ -280,7 +280,9 @@ def _grouped(
     finished: _Finished, held: dict[ClaimedJob, PendingRequests]
 ) -> Iterator[tuple[dict[str, Any], list[ClaimedJob]]]:
     """Yield (columns, jobs): jobs for which the same is written share one update."""
-    groups: defaultdict[Any, _Finished] = defaultdict(list)
+    groups: defaultdict[tuple[float, PendingRequests, bool, Hashable], _Finished] = (
+        defaultdict(list)
+    )
     for job, outcome in finished:
         if job in held:
             has_progress = job.unstored_progress is not None
@@ -297,7 +299,7 @@ def _grouped(
         yield columns, [job for job, _ in group]
 
 
-def _kind(job: ClaimedJob, outcome: Outcome) -> Any:
+def _kind(job: ClaimedJob, outcome: Outcome) -> Hashable:
     """Return a key that is equal for outcomes that one update can write."""
     match outcome:
         case Failed() | RetryLater():
@@ -386,7 +388,7 @@ def why_not_written(
 
 
 def _verdict(
-    job: ClaimedJob, outcome: Outcome, row: Any, recognise: bool
+    job: ClaimedJob, outcome: Outcome, row: dict[str, Any] | None, recognise: bool
 ) -> SettleResult:
     if row is None and job.removal_sent is not None and job.is_held:
         # This settle removed it and its answer was lost: while the lease lasts, no other
@@ -401,10 +403,10 @@ def _verdict(
     why = why_lost(job, row, "the outcome was written")
     if why is None:
         return SettleResult(Verdict.BUSY)
-    return SettleResult(Verdict.LOST, row and row["worker"], why)
+    return SettleResult(Verdict.LOST, row["worker"] if row else None, why)
 
 
-def _cancelled(job: ClaimedJob, outcome: Outcome, row: Any) -> bool:
+def _cancelled(job: ClaimedJob, outcome: Outcome, row: dict[str, Any]) -> bool:
     """Whether this outcome's write ended the job as cancelled, and not a later cancel."""
     if row["status"] != Status.CANCELLED or row["claims"] != job.claims:
         return False

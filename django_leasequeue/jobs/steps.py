@@ -129,7 +129,7 @@ def _record(
         return _insert(rows, job, name, result, seconds)
 
 
-def _in_savepoint(rows: QuerySet[Job], write: Callable[[], Any]) -> bool:
+def _in_savepoint(rows: QuerySet[Job], write: Callable[[], bool]) -> bool:
     # The error for a step that is there already must not break the caller's transaction.
     with transaction.atomic(using=rows.db):
         return write()

@@ -302,7 +302,9 @@ def show_job(console: Console) -> str | None:
         columns = redaction.shown(columns)
         steps = [{**step, "result": redaction.result(step["result"])} for step in steps]
     events = history.timeline(
-        job, history.steps_of(job), partial(history.result_of, redaction=redaction)
+        cast("history.TimedJob", job),
+        history.steps_of(job),
+        partial(history.result_of, redaction=redaction),
     )
     links: dict[str, list[Any]] = {
         "after": dependencies.named_by(console.jobs, job.pk, MOST_LINKS),

@@ -16,7 +16,7 @@ from uuid import UUID
 
 from django.core.management.base import CommandError, OutputWrapper
 from django.db import Error
-from django.db.models import QuerySet
+from django.db.models import Model, QuerySet
 from rich.cells import cell_len
 from rich.console import Console
 from rich.style import Style
@@ -188,7 +188,7 @@ class Screen:
 
 
 @contextmanager
-def database_errors_told(rows: QuerySet[Any]) -> Iterator[None]:
+def database_errors_told(rows: QuerySet[Model]) -> Iterator[None]:
     """Raise an error of the rows' database as a CommandError that says what is to be done."""
     try:
         with db.saying_what_to_migrate(rows):

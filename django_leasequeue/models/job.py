@@ -6,7 +6,7 @@ a job follows), Slots (who has the slots of a concurrency key) and Step (what a 
 
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from asgiref.sync import sync_to_async
 from django.db import models, router
@@ -34,6 +34,9 @@ from django_leasequeue.managers import JobManager, JobQuerySet, alters_data
 from django_leasequeue.states import FINAL, GROUP_WAITS, Blocked, Status
 from django_leasequeue.tasks.job_spec import LONGEST_GROUP, LONGEST_ORIGIN
 from django_leasequeue.tasks.options import LONGEST_NAME
+
+if TYPE_CHECKING:
+    from django.db.models.fields.related_descriptors import RelatedManager
 
 
 class Job(models.Model):
@@ -171,6 +174,9 @@ class Job(models.Model):
     superseded_by = models.BigIntegerField(_("superseded by"), null=True)
 
     objects: ClassVar[JobManager] = JobManager()
+    if TYPE_CHECKING:
+        # pyright doesn't know reverse relations.
+        steps: "RelatedManager[Step]"
 
     class Meta:
         verbose_name = _("job")
@@ -377,7 +383,7 @@ class Job(models.Model):
         self,
         using: str | None = None,
         fields: Iterable[str] | None = None,
-        from_queryset: Any = None,
+        from_queryset: "models.QuerySet[Job] | None" = None,
     ) -> None:
         """Reload the instance, by default from the database that jobs are written to.
 

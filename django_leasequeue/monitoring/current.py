@@ -4,11 +4,13 @@
 not grow with the tables.
 """
 
+from __future__ import annotations
+
 from collections import Counter
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field, fields
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db.models import Case, F, OuterRef, Q, QuerySet, Subquery, When
 
@@ -23,6 +25,9 @@ from django_leasequeue.models.worker import LIVE_FOR, worker_state
 from django_leasequeue.monitoring.trends import AsDict, Failures, look_at_failures
 from django_leasequeue.schedules import firing
 from django_leasequeue.states import GROUP_WAITS, Blocked, Status
+
+if TYPE_CHECKING:
+    from django_leasequeue.schedules.firing import TimedSchedule
 
 # Queues with waiting jobs that are counted.
 MOST_QUEUES = 100
@@ -311,7 +316,7 @@ def _pause_of(row: Queue | None) -> dict[str, Any]:
     return {name: getattr(row, name) for name in names}
 
 
-def _running(rows: QuerySet[Any]) -> list[Any]:
+def _running(rows: QuerySet[Job]) -> list[Any]:
     running = rows.filter(status=Status.RUNNING, processing_until__isnull=False)
     running = running.order_by("processing_until", "id")
     running = running.annotate(lease_past=Q(processing_until__lte=db.DatabaseNow()))
@@ -320,7 +325,7 @@ def _running(rows: QuerySet[Any]) -> list[Any]:
     return list(columns[: MOST_COUNTED + 1])
 
 
-def _blocked(rows: QuerySet[Any]) -> tuple[Counter[str], set[str]]:
+def _blocked(rows: QuerySet[Job]) -> tuple[Counter[str], set[str]]:
     """Return the number of blocked jobs by queue, and the queues that have jobs in lines."""
     order = ("concurrency_key", "queue", *CLAIM_ORDER)
     # The key's bound lets SQLite see a range in the index.
@@ -362,7 +367,7 @@ def _due_in_lanes(lanes: list[db.Lane]) -> list[dict[str, Any]]:
     ]
 
 
-def _ready(rows: QuerySet[Any], lanes: list[db.Lane]) -> Counter[str]:
+def _ready(rows: QuerySet[Job], lanes: list[db.Lane]) -> Counter[str]:
     by_queue: Counter[str] = Counter()
     for limited, index in _INDEXES.items():
         own = [lane for lane in lanes if lane.limited == limited]
@@ -372,7 +377,7 @@ def _ready(rows: QuerySet[Any], lanes: list[db.Lane]) -> Counter[str]:
     return by_queue
 
 
-def _waiting(rows: QuerySet[Any], names: set[str], limited: bool) -> Counter[str]:
+def _waiting(rows: QuerySet[Job], names: set[str], limited: bool) -> Counter[str]:
     wheres = [
         _in_queue(name, solo, limited) for name in names for solo in (False, True)
     ]
@@ -384,7 +389,7 @@ def _waiting(rows: QuerySet[Any], names: set[str], limited: bool) -> Counter[str
 
 
 def _longest_waits(
-    rows: QuerySet[Any], lanes: list[db.Lane]
+    rows: QuerySet[Job], lanes: list[db.Lane]
 ) -> Iterator[tuple[db.Lane, float]]:
     """Yield each of these due lanes with the longest wait of its first jobs for a worker.
 
@@ -432,7 +437,7 @@ def look_at_workers(
     return found, max(0, rows.count() - len(found))
 
 
-def _read(rows: QuerySet[Any]) -> list[WorkerFigures]:
+def _read(rows: QuerySet[Worker]) -> list[WorkerFigures]:
     computed = ("unseen", "since_stall")
     names = [one.name for one in fields(WorkerFigures) if one.name not in computed]
     found = []
@@ -539,7 +544,7 @@ def schedules(using: str) -> tuple[list[ScheduleFigures], int]:
     return sorted(map(_schedule_figures, read), key=_place), left_out
 
 
-def _schedule_figures(row: Any) -> ScheduleFigures:
+def _schedule_figures(row: TimedSchedule) -> ScheduleFigures:
     tick = row.next_tick
     late = 0.0 if tick is None else max(0.0, (row.read_at - tick).total_seconds())
     names = [one.name for one in fields(ScheduleFigures) if one.name != "late"]

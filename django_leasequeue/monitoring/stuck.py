@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta
 from typing import Any
 
-from django.db.models import OuterRef, Q, QuerySet, Subquery
+from django.db.models import Model, OuterRef, Q, QuerySet, Subquery
 
 from django_leasequeue import db
 from django_leasequeue.claim_order import CLAIM_ORDER
@@ -37,7 +37,7 @@ def stuck_jobs(
     `queues`: the queues to check; () means all. Reads a bounded sample of the blocked jobs, and
     takes no lock. Of the jobs that wait for the same limit, only the first can be stuck.
     """
-    rows: QuerySet[Any] = QuerySet(Job, using=using).order_by()
+    rows: QuerySet[Job] = QuerySet(Job, using=using).order_by()
     now = db.database_now(using)
     cutoff = now - timedelta(seconds=min(seconds, now.timestamp()))
     stuck = _unrecovered(rows, cutoff)
@@ -59,7 +59,7 @@ def stuck_jobs(
     return dict(by_queue)
 
 
-def _unrecovered(rows: QuerySet[Any], cutoff: datetime) -> list[Any]:
+def _unrecovered(rows: QuerySet[Job], cutoff: datetime) -> list[Any]:
     """Return running jobs whose lease ended before the cutoff, and whose worker is gone."""
     expired = rows.filter(status=Status.RUNNING, processing_until__lte=cutoff)
     columns = expired.order_by("processing_until", "id").values_list(
@@ -77,7 +77,7 @@ def _unrecovered(rows: QuerySet[Any], cutoff: datetime) -> list[Any]:
 # Choosing the jobs to check
 
 
-def _sample(rows: QuerySet[Any]) -> set[int]:
+def _sample(rows: QuerySet[Job]) -> set[int]:
     """Return the ids of the first jobs that wait for each key, line and group, and some others."""
     for_slots = rows.filter(blocked=Blocked.AWAITS_SLOT)
     for_slots = for_slots.order_by("concurrency_key", "queue", *CLAIM_ORDER)
@@ -97,7 +97,7 @@ def _sample(rows: QuerySet[Any]) -> set[int]:
 
 
 def _first_of_each(
-    ordered: QuerySet[Any], key: str, job: str, start: Any, lookup: str = "gt"
+    ordered: QuerySet[Model], key: str, job: str, start: str | int, lookup: str = "gt"
 ) -> set[int]:
     """Return the column `job` of a few pages of rows that are ordered by `key`.
 
@@ -114,13 +114,13 @@ def _first_of_each(
     return ids
 
 
-def _is_due(at: Any) -> Q:
+def _is_due(at: datetime) -> Q:
     """Return the condition that a job is pending, was due at that time, and has not expired."""
     has_expired = Q(started_at__isnull=True, expires_at__lte=db.DatabaseNow())
     return Q(status=Status.PENDING, run_at__lte=at) & ~has_expired
 
 
-def _blocked_since(rows: QuerySet[Any], ids: Iterable[int], cutoff: datetime) -> Any:
+def _blocked_since(rows: QuerySet[Job], ids: Iterable[int], cutoff: datetime) -> Any:
     """Return those of these jobs that have been due, but hidden from claims, since the cutoff."""
     is_ready = Q(blocked=Blocked.NO) | Q(
         blocked=Blocked.NO_BUT_LIMITED, limits__isnull=False
@@ -138,7 +138,7 @@ def _blocked_since(rows: QuerySet[Any], ids: Iterable[int], cutoff: datetime) ->
 
 
 def _without_reason(
-    rows: QuerySet[Any], jobs: list[Any], cutoff: datetime, now: datetime
+    rows: QuerySet[Job], jobs: list[Any], cutoff: datetime, now: datetime
 ) -> set[int]:
     """Return the ids of those of these blocked jobs that nothing has held back since the cutoff."""
     followers = {
@@ -159,7 +159,7 @@ def _without_reason(
     return {job.pk for job in jobs} - held
 
 
-def _awaiting_jobs(rows: QuerySet[Any], ids: set[int], cutoff: datetime) -> set[int]:
+def _awaiting_jobs(rows: QuerySet[Job], ids: set[int], cutoff: datetime) -> set[int]:
     """Return the jobs that wait for a job or a group that was unfinished at the cutoff."""
     table = dependencies.table(rows)
     was_open = Q(predecessor__status__in=UNFINISHED) | Q(
@@ -185,7 +185,7 @@ def _awaiting_jobs(rows: QuerySet[Any], ids: set[int], cutoff: datetime) -> set[
     return held
 
 
-def _used_up(rows: QuerySet[Any], limits: set[Limit], cutoff: datetime) -> set[Limit]:
+def _used_up(rows: QuerySet[Job], limits: set[Limit], cutoff: datetime) -> set[Limit]:
     """Return the limits that may have been used up at some time since the cutoff."""
     rates = {limit for limit in limits if limit.per is not None}
     keys = limits - rates
@@ -217,7 +217,7 @@ def _used_up(rows: QuerySet[Any], limits: set[Limit], cutoff: datetime) -> set[L
     return used_up
 
 
-def _running_since(rows: QuerySet[Any], ids: set[int], cutoff: datetime) -> set[int]:
+def _running_since(rows: QuerySet[Job], ids: set[int], cutoff: datetime) -> set[int]:
     """Return those of these jobs that have run at some time since the cutoff."""
     columns = ("pk", "status", "finished_at", "run_started_at", "run_seconds")
     running = set()
@@ -231,7 +231,7 @@ def _running_since(rows: QuerySet[Any], ids: set[int], cutoff: datetime) -> set[
     return running
 
 
-def _behind_others_for_slot(rows: QuerySet[Any], ids: list[int]) -> set[int]:
+def _behind_others_for_slot(rows: QuerySet[Job], ids: list[int]) -> set[int]:
     """Return the jobs that are not the first of their queue to wait for their key."""
     waiting = rows.filter(
         blocked=Blocked.AWAITS_SLOT,
@@ -246,7 +246,7 @@ def _behind_others_for_slot(rows: QuerySet[Any], ids: list[int]) -> set[int]:
 
 
 def _waiting_in_line(
-    rows: QuerySet[Any], ids: list[int], cutoff: datetime, now: datetime
+    rows: QuerySet[Job], ids: list[int], cutoff: datetime, now: datetime
 ) -> set[int]:
     """Return the jobs that are behind another job in a line, or whose line is about to advance."""
     places = slots.places_of(rows)

@@ -282,7 +282,7 @@ _MOST_ARRIVALS = 500_000
 _RETENTION = timedelta(hours=25)
 
 
-def tally(jobs: QuerySet[Any], tallies: QuerySet[Any]) -> int:
+def tally(jobs: QuerySet[Job], tallies: QuerySet[Tally]) -> int:
     """Count the minutes that are over and not counted yet; return how many these were.
 
     Of the last hour only: if older ones are not counted, no worker was running, so that hardly any
@@ -324,7 +324,7 @@ def whole_minute(instant: datetime) -> datetime:
     return instant.replace(second=0, microsecond=0)
 
 
-def _to_count(tallies: QuerySet[Any], now: datetime) -> list[datetime]:
+def _to_count(tallies: QuerySet[Tally], now: datetime) -> list[datetime]:
     """Return the minutes that are to be counted, by when they began, oldest first."""
     end = whole_minute(now - _GRACE)
     start = end - _MOST_MINUTES * MINUTE
@@ -337,7 +337,7 @@ def _to_count(tallies: QuerySet[Any], now: datetime) -> list[datetime]:
 
 
 def _count_minutes(
-    jobs: QuerySet[Any], kinds: list[tuple[Status, str, str]], minutes: list[datetime]
+    jobs: QuerySet[Job], kinds: list[tuple[Status, str, str]], minutes: list[datetime]
 ) -> dict[datetime, Counter[Status]]:
     asked = [(minute, kind) for minute in minutes for kind in kinds]
     wheres = [
@@ -360,7 +360,7 @@ def _count_minutes(
 
 
 def _count_arrivals(
-    jobs: QuerySet[Any], minutes: list[datetime]
+    jobs: QuerySet[Job], minutes: list[datetime]
 ) -> dict[datetime, int]:
     """Return how many jobs were dispatched in each of these consecutive minutes.
 

@@ -13,6 +13,8 @@ Workers confirm once a minute what their code declares: few schedules in each on
 row of the Declaration table.
 """
 
+from __future__ import annotations
+
 import hashlib
 import json
 from collections.abc import Iterator
@@ -20,7 +22,7 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import cache
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import IntegrityError
 from django.db.models import Count, F, Max, QuerySet
@@ -40,6 +42,9 @@ from django_leasequeue.schedules.recurrence import Recurrence
 from django_leasequeue.schedules.renames import COMPARED, compared_values
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
+
+if TYPE_CHECKING:
+    from django_leasequeue.schedules.firing import TimedSchedule
 
 # How often workers compare their schedules with the table, and how old a `seen_at` may be before
 # they renew it.
@@ -102,7 +107,7 @@ class Declarer:
     """
 
     def __init__(self, using: str) -> None:
-        self._rows: QuerySet[Any] = QuerySet(Schedule, using=using)
+        self._rows: QuerySet[Schedule] = QuerySet(Schedule, using=using)
         self._of_code = self._rows.filter(origin=CODE, enabled=True).order_by()
         self._declared: dict[str, _Definition] = {}
         # By the schedule's name.
@@ -183,7 +188,7 @@ class Declarer:
         declared = registry.declared()
         known_by_workers = []
         if any(task.aliases for task, _ in declared.values()):
-            live: QuerySet[Any] = Worker.objects.using(self._rows.db).live()
+            live = Worker.objects.using(self._rows.db).live()
             known_by_workers = [
                 set(tasks) for tasks in live.values_list("tasks", flat=True) if tasks
             ]
@@ -197,7 +202,7 @@ class Declarer:
 
     def _has_older_workers(self) -> bool:
         """Whether a live worker knows no Declaration, and judges by each schedule's `seen_at`."""
-        live: QuerySet[Any] = Worker.objects.using(self._rows.db).live()
+        live = Worker.objects.using(self._rows.db).live()
         return any(
             not isinstance(versions, dict) or "protocol" not in versions
             for versions in live.values_list("versions", flat=True)
@@ -251,7 +256,7 @@ class Declarer:
             elif row.name not in report:
                 report.append(row.name)
 
-    def _find(self, names: list[str]) -> tuple[list[Any], list[str]]:
+    def _find(self, names: list[str]) -> tuple[list[TimedSchedule], list[str]]:
         """Return the rows of these schedules, and the names of those that have none.
 
         First renames the rows that have another name of their task.
@@ -286,14 +291,17 @@ class Declarer:
         task = definition.task
         return [one for one in (task.name, *task.aliases) if one not in self._declared]
 
-    def _renamed_rows(self) -> list[Any]:
+    def _renamed_rows(self) -> list[TimedSchedule]:
         """Return the schedules that are named after their task, and unknown to this code."""
         names = self._of_code.filter(name=F("task")).values_list("name", flat=True)
         return self._read([name for name in names if name not in self._declared])
 
     def _rows_to_rename(
-        self, definition: _Definition, own: Any, others: list[Any]
-    ) -> list[Any]:
+        self,
+        definition: _Definition,
+        own: TimedSchedule | None,
+        others: list[TimedSchedule],
+    ) -> list[TimedSchedule]:
         """Return the rows to pass to rename(); none if the schedule's `own` row is right.
 
         `others`: the rows under other names of its task.
@@ -309,7 +317,7 @@ class Declarer:
         )
         return [own, *duplicates] if duplicates or has_other_task_name else []
 
-    def _rename(self, found: list[Any], name: str) -> list[Any]:
+    def _rename(self, found: list[TimedSchedule], name: str) -> list[TimedSchedule]:
         """Rename these rows; return the resulting row, or nothing if it has to be retried."""
         self._agrees = False
         task_name = self._declared[name].task_name
@@ -346,11 +354,11 @@ class Declarer:
             report = self._done.disabled if row.pk in written else self._done.busy
             report.append(row.name)
 
-    def _read(self, names: list[str]) -> list[Any]:
+    def _read(self, names: list[str]) -> list[TimedSchedule]:
         named = self._rows.filter(name__in=names)
         return list(firing.read(named.only("former", "module", *COMPARED)))
 
-    def _write(self, changes: dict[Any, dict[str, Any]]) -> set[int]:
+    def _write(self, changes: dict[TimedSchedule, dict[str, Any]]) -> set[int]:
         """Change the rows that are neither locked nor changed since the read; return their ids."""
         if not changes:
             return set()
@@ -361,7 +369,7 @@ class Declarer:
             now = db.database_now(self._rows.db)
             for row in locked:
                 if compared_values(row) == compared_values(read[row.pk]):
-                    values[row.pk] = editing.apply(row, changes[row], now)
+                    values[row.pk] = editing.apply(row, changes[read[row.pk]], now)
                     if row.enabled:
                         values[row.pk]["seen_at"] = now
             db.update_each(self._rows, values)

@@ -29,7 +29,7 @@ CODE, ADMIN, RUNTIME = "code", "admin", "runtime"
 # If one of these columns changes, the schedule's ticks count from that moment.
 _TIMING = {"kind", "expression", "tz", "starts_at", "ends_at", "enabled", "paused_at"}
 # Raises an error if the caller may not change these locked schedules.
-Guard = Callable[[list[Any]], None]
+Guard = Callable[[list["Schedule"]], None]
 
 
 def write_transaction(rows: QuerySet[Schedule]) -> AbstractContextManager[None]:
@@ -40,7 +40,7 @@ def write_transaction(rows: QuerySet[Schedule]) -> AbstractContextManager[None]:
 
 def new_schedule(
     rows: QuerySet[Schedule], columns: dict[str, Any], now: datetime
-) -> Any:
+) -> Schedule:
     """Return an unsaved schedule whose ticks count from `now`."""
     schedule = rows.model(created_at=now, since=now, **columns)
     schedule.next_tick = firing.next_tick(schedule, now)
@@ -72,7 +72,7 @@ def apply(schedule: Schedule, columns: dict[str, Any], now: datetime) -> dict[st
     return changes
 
 
-def _differs(schedule: Schedule, name: str, value: Any) -> bool:
+def _differs(schedule: Schedule, name: str, value: object) -> bool:
     stored = getattr(schedule, name)
     if isinstance(value, list | dict):
         # As JSON, where 1 and true differ.
@@ -87,13 +87,13 @@ def _differs(schedule: Schedule, name: str, value: Any) -> bool:
 
 def put(
     rows: QuerySet[Schedule], name: str, columns: dict[str, Any], guard: Guard
-) -> Any:
+) -> Schedule:
     """Create or change the schedule of this name, and return it. `columns`: checked already."""
     columns = {**columns, "name": name, "origin": RUNTIME}
     return db.retry_transient(rows.db, RERUN_FOR, _put, rows, columns, guard)
 
 
-def _put(rows: QuerySet[Schedule], columns: dict[str, Any], guard: Guard) -> Any:
+def _put(rows: QuerySet[Schedule], columns: dict[str, Any], guard: Guard) -> Schedule:
     name = columns["name"]
     named = rows.filter(name=name)
     with write_transaction(rows):
@@ -114,7 +114,7 @@ def _put(rows: QuerySet[Schedule], columns: dict[str, Any], guard: Guard) -> Any
         return schedule
 
 
-def _lock_by_key(rows: QuerySet[Schedule], name: str) -> list[Any]:
+def _lock_by_key(rows: QuerySet[Schedule], name: str) -> list[Schedule]:
     # Not through the index of names: on InnoDB, callers that lost the insert share a lock on its
     # entry, and would deadlock.
     ids = rows.filter(name=name).values_list("pk", flat=True)

@@ -7,9 +7,10 @@ happened, and another worker makes the job. Schedules that are due together shar
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from django.db import Error, IntegrityError, router, transaction
 from django.db.models import Q, QuerySet
@@ -33,6 +34,12 @@ from django_leasequeue.tasks.job_spec import (
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Schedule
+
+    class TimedSchedule(Schedule):
+        """For type checkers: a schedule annotated with the database's time at the read."""
+
+        read_at: datetime
+
 
 # Seconds for which the dispatch of a schedule's jobs is repeated through passing trouble.
 RERUN_FOR = 5.0
@@ -61,7 +68,7 @@ _OPTIONS = (
 class ScheduledTick:
     """A tick before its job is made: what receivers of `before_schedule` may change."""
 
-    def __init__(self, schedule: Any, at: datetime) -> None:
+    def __init__(self, schedule: Schedule, at: datetime) -> None:
         #: When it is due, an aware datetime in UTC, however late it is by now.
         self.at = at
         #: The arguments of the job.
@@ -80,8 +87,8 @@ class TickResult(NamedTuple):
     If there were many, some may be left: then the schedule is due again at once.
     """
 
-    schedule: Any
-    jobs: list[Any]
+    schedule: TimedSchedule
+    jobs: list[Job]
     # Why the last tick without a job made none; "" if each made one.
     skipped_why: str
 
@@ -133,7 +140,7 @@ def _make_due(
         return fired
 
 
-def _passed_ticks(schedule: Any) -> Due:
+def _passed_ticks(schedule: TimedSchedule) -> Due:
     """Return the ticks that are due. Raises UnknownTask, or ValueError for a bad expression."""
     now = schedule.read_at
     coming = next_tick(schedule, now)
@@ -145,10 +152,10 @@ def _passed_ticks(schedule: Any) -> Due:
 
 
 def _make_jobs(
-    schedule: Any, jobs: QuerySet[Job], ticks: list[datetime]
+    schedule: TimedSchedule, jobs: QuerySet[Job], ticks: list[datetime]
 ) -> tuple[TickResult, int]:
     """Make the jobs of these ticks, at least of the first; return also how many ticks are left."""
-    made: list[Any] = []
+    made: list[Job] = []
     skipped = ""
     ends = clock.now() + _LONG
     for place, tick in enumerate(ticks):
@@ -162,7 +169,9 @@ def _make_jobs(
     return TickResult(schedule, made, skipped), 0
 
 
-def _count(schedule: Any, tick: datetime, job: Job | None, why: str) -> TickResult:
+def _count(
+    schedule: TimedSchedule, tick: datetime, job: Job | None, why: str
+) -> TickResult:
     """Note in the instance what one tick came to: a job, a reason against a new one, or both."""
     if job is not None:
         schedule.fired += 1
@@ -172,7 +181,9 @@ def _count(schedule: Any, tick: datetime, job: Job | None, why: str) -> TickResu
     return TickResult(schedule, [] if job is None else [job], why)
 
 
-def _make_job(schedule: Any, jobs: QuerySet[Job], tick: datetime) -> tuple[Any, str]:
+def _make_job(
+    schedule: Schedule, jobs: QuerySet[Job], tick: datetime
+) -> tuple[Job | None, str]:
     coming = ScheduledTick(schedule, tick)
     signals.before_schedule.send(type(schedule), schedule=schedule, tick=coming)
     if coming.declined is not None:
@@ -181,7 +192,7 @@ def _make_job(schedule: Any, jobs: QuerySet[Job], tick: datetime) -> tuple[Any, 
 
 
 def _write(
-    rows: QuerySet[Schedule], schedule: Any, fired: TickResult, passed: datetime
+    rows: QuerySet[Schedule], schedule: Schedule, fired: TickResult, passed: datetime
 ) -> None:
     """Record that all ticks up to `passed` are dealt with, unless another process has done so."""
     columns = _after_ticks(rows, fired, passed)
@@ -241,9 +252,11 @@ def _make_batch(
     result = BatchResult({}, {}, [])
     changes: dict[int, dict[str, Any]] = {}
     # By dedup id, or by the schedule's id for a job without one.
-    planned: dict[Any, tuple[Any, datetime, PreparedJob]] = {}
+    planned: dict[dispatch.Key | int, tuple[TimedSchedule, datetime, PreparedJob]] = {}
 
-    def record(schedule: Any, tick: datetime, job: Job | None, why: str) -> None:
+    def record(
+        schedule: TimedSchedule, tick: datetime, job: Job | None, why: str
+    ) -> None:
         fired = result.done[schedule.pk] = _count(schedule, tick, job, why)
         changes[schedule.pk] = _after_ticks(rows, fired, tick)
 
@@ -304,9 +317,9 @@ def run_now(
     ids: list[int],
     jobs: QuerySet[Job],
     by: str,
-    args: Any,
-    kwargs: Any,
-) -> list[tuple[Any, DispatchOutcome]]:
+    args: Sequence[Any] | None,
+    kwargs: Mapping[str, Any] | None,
+) -> list[tuple[Job, DispatchOutcome]]:
     """Dispatch a job of each of these schedules, all or none; return (job, outcome) of each.
 
     `args`, `kwargs`: None for the schedule's own.
@@ -323,9 +336,9 @@ def _run_now(
     ids: list[int],
     jobs: QuerySet[Job],
     by: str,
-    args: Any,
-    kwargs: Any,
-) -> list[tuple[Any, DispatchOutcome]]:
+    args: Sequence[Any] | None,
+    kwargs: Mapping[str, Any] | None,
+) -> list[tuple[Job, DispatchOutcome]]:
     meta = {"run_by": by} if by else {}
     known = clean_text(by, LONGEST_ORIGIN)
     done = []
@@ -351,7 +364,7 @@ def _run_now(
 # The job that a schedule makes: what its row asks for, checked, and stored
 
 
-def check(schedule: Any, using: str | None = None) -> None:
+def check(schedule: Schedule, using: str | None = None) -> None:
     """Raise the error that would keep a schedule from making jobs; see prepared_job().
 
     `using`: its database, by default the one that schedules are written to.
@@ -361,15 +374,17 @@ def check(schedule: Any, using: str | None = None) -> None:
     wanted = prepared_job(schedule, schedule.args, schedule.kwargs, None, {})
     if wanted.sqlite_problem:
         model = type(schedule)
-        rows = QuerySet[Any](model, using=using or router.db_for_write(model))
+        rows: QuerySet[Schedule] = QuerySet(
+            model, using=using or router.db_for_write(model)
+        )
         if not db.has_row_locks(rows):
             raise ValueError(wanted.sqlite_problem)
 
 
 def prepared_job(
-    schedule: Any,
-    args: Any,
-    kwargs: Any,
+    schedule: Schedule,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
     tick: datetime | None,
     meta: dict[str, Any],
 ) -> PreparedJob:
@@ -403,15 +418,15 @@ def prepared_job(
     return wanted
 
 
-def _overlap_id(schedule: Any) -> str:
+def _overlap_id(schedule: Schedule) -> str:
     """Return the dedup id that keeps a schedule's jobs from overlapping.
 
     After a rename it is the former id, for as long as the last job holds that.
     """
     former = [f"schedule:{name}" for name in former_tasks(schedule)]
     if former and schedule.last_job is not None:
-        job_model = schedule._meta.apps.get_model("leasequeue", "Job")
-        jobs = QuerySet[Any](job_model, using=schedule._state.db)
+        job_model = db.get_sibling_model(type(schedule), "Job")
+        jobs: QuerySet[Job] = QuerySet(job_model, using=schedule._state.db)
         holder = db.with_ids(
             jobs, [schedule.last_job], dedup_id__in=former, finished_at__isnull=True
         )
@@ -420,7 +435,7 @@ def _overlap_id(schedule: Any) -> str:
     return f"schedule:{schedule.name}"
 
 
-def former_tasks(schedule: Any) -> list[str]:
+def former_tasks(schedule: Schedule) -> list[str]:
     """Return the names that a schedule's task had before it was renamed."""
     return [
         entry.removeprefix(FORMER_TASK)
@@ -429,7 +444,7 @@ def former_tasks(schedule: Any) -> list[str]:
     ]
 
 
-def _options(options: Any) -> dict[str, Any]:
+def _options(options: object) -> dict[str, Any]:
     if not isinstance(options, dict):
         raise TypeError(f"Options must be an object, not {type(options).__name__}.")
     for name in options:
@@ -442,7 +457,7 @@ def _options(options: Any) -> dict[str, Any]:
     return dict(options)
 
 
-def store(jobs: QuerySet[Job], wanted: PreparedJob) -> tuple[Any, str]:
+def store(jobs: QuerySet[Job], wanted: PreparedJob) -> tuple[Job | None, str]:
     """Store the job in the transaction at hand; return it, and "" or why it is not a new one.
 
     Instead of a job it returns None if the tick made none.
@@ -461,7 +476,7 @@ def store(jobs: QuerySet[Job], wanted: PreparedJob) -> tuple[Any, str]:
 
 def _job_and_reason(
     wanted: PreparedJob, job: Job, outcome: DispatchOutcome
-) -> tuple[Any, str]:
+) -> tuple[Job | None, str]:
     if outcome is DispatchOutcome.ADDED:
         return job, ""
     if outcome is DispatchOutcome.SKIPPED:
@@ -474,12 +489,12 @@ def _job_and_reason(
 # A schedule's row: its next tick, and its problem
 
 
-def read(rows: QuerySet[Schedule]) -> QuerySet[Any]:
+def read(rows: QuerySet[Schedule]) -> QuerySet[Schedule, TimedSchedule]:
     """Return the rows, each with the database's time at which it was read, `read_at`."""
-    return rows.annotate(read_at=NOW)
+    return cast("QuerySet[Schedule, TimedSchedule]", rows.annotate(read_at=NOW))
 
 
-def next_tick(schedule: Any, now: datetime) -> datetime | None:
+def next_tick(schedule: Schedule, now: datetime) -> datetime | None:
     """Return the next tick that has not been dealt with, past or to come; None if there is none.
 
     For a row that can't be read it is `now`, so that a worker looks at it and reports that.
@@ -493,7 +508,7 @@ def next_tick(schedule: Any, now: datetime) -> datetime | None:
         return now
 
 
-def counted_from(schedule: Any) -> datetime:
+def counted_from(schedule: Schedule) -> datetime:
     """Return the time after which no tick has been dealt with."""
     return max(schedule.since, schedule.last_tick or schedule.since)
 

@@ -6,7 +6,7 @@ aliases. Old code doesn't know the new name, so the row records its former task 
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
@@ -43,7 +43,9 @@ def is_for_task(schedule: Schedule, task: TaskOptions) -> bool:
     return task.name in former_tasks(schedule) and not registry.find(schedule.task)
 
 
-def rename(rows: QuerySet[Schedule], found: list[Any], name: str, task: str) -> bool:
+def rename(
+    rows: QuerySet[Schedule], found: Sequence[Schedule], name: str, task: str
+) -> bool:
     """Merge these rows into one schedule with this name and task, keeping its state.
 
     `found` has several rows if an earlier release has stored the schedule under both names.
@@ -73,7 +75,7 @@ def rename(rows: QuerySet[Schedule], found: list[Any], name: str, task: str) -> 
     return True
 
 
-def _merge_state(kept: Any, duplicate: Any) -> dict[str, Any]:
+def _merge_state(kept: Schedule, duplicate: Schedule) -> dict[str, Any]:
     """Copy a duplicate's pause and later ticks to the kept instance; return the changed columns."""
     names = []
     if duplicate.paused_at and not kept.paused_at:

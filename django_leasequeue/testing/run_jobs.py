@@ -358,8 +358,8 @@ class Ticks:
     def fire(self) -> float | None:
         """Make the jobs that are due; return the seconds until the next tick, None without."""
         ticking = self._rows.filter(next_tick__isnull=False).order_by("next_tick", "pk")
-        while (first := firing.read(ticking).first()) is not None:
-            wait: float = (first.next_tick - first.read_at).total_seconds()
+        while (first := firing.read(ticking).first()) and first.next_tick:
+            wait = (first.next_tick - first.read_at).total_seconds()
             if wait > 0:
                 return wait
             firing.make_due_jobs(self._rows, self._jobs, first.pk)

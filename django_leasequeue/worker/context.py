@@ -1,5 +1,7 @@
 """What a task sees of its own run: JobContext, the first argument of tasks that take it."""
 
+from __future__ import annotations
+
 from collections.abc import Awaitable, Callable
 from math import isfinite
 from operator import index
@@ -21,6 +23,9 @@ from django_leasequeue.worker.run import transaction_renewal
 from django_leasequeue.worker.run.steps import Steps
 from django_leasequeue.worker.run.timeout import NO_TIME_LIMIT, RunTimeLimit
 from django_leasequeue.workflows.predecessors import Predecessor, predecessors
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 if TYPE_CHECKING:
     DjangoContext = object
@@ -236,7 +241,7 @@ class JobContext(DjangoContext):
         """
         model = apps.get_model("leasequeue", "Job")
         using = self.database or router.db_for_write(model)
-        rows: QuerySet[Any] = QuerySet(model, using=using)
+        rows: QuerySet[Job] = QuerySet(model, using=using)
         try:
             found = predecessors(rows, self.job_id)
         except (NoResult, Snooze):
@@ -246,7 +251,7 @@ class JobContext(DjangoContext):
         self._check_claim(rows)
         return found
 
-    def _check_claim(self, rows: QuerySet[Any]) -> None:
+    def _check_claim(self, rows: QuerySet[Job]) -> None:
         """Raise JobRunAborted, and mark the lease as lost, unless the row is this run's."""
         if self.is_settled:
             return

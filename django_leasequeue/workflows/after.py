@@ -1,10 +1,12 @@
 """The option `after` of a dispatch: what it may name, its check, and chain()."""
 
+from __future__ import annotations
+
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import cache, partial
 from graphlib import CycleError, TopologicalSorter
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 from django.db import router
 from django.db.models import Model, QuerySet
@@ -17,7 +19,14 @@ from django_leasequeue.tasks.job_spec import (
     PreparedJob,
 )
 
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
+
 _IDS = range(1, 2**63)
+
+
+# A node of a batch's dependency graph: a job id, a group label, or a job of the batch.
+_Node = int | str | Place
 
 
 class _ChainedAfter(list[Any]):
@@ -96,14 +105,14 @@ def prepare_followers(
     _refuse_superseding(prepared, _in_order(specs, prepared))
 
 
-def _in_order(specs: list[JobSpec], prepared: list[PreparedJob]) -> list[Any]:
+def _in_order(specs: list[JobSpec], prepared: list[PreparedJob]) -> list[_Node]:
     """Return the batch's places and groups, each after those that it waits for.
 
     Raises ValueError if jobs wait for each other. Only groups make that possible.
     """
     if all(spec.group is None for spec in specs):
         return list(map(Place, range(len(specs))))
-    waits: TopologicalSorter[int | str | Place] = TopologicalSorter()
+    waits: TopologicalSorter[_Node] = TopologicalSorter()
     for number, (spec, job) in enumerate(zip(specs, prepared, strict=True)):
         waits.add(Place(number))
         if spec.group is not None:
@@ -122,7 +131,7 @@ def _in_order(specs: list[JobSpec], prepared: list[PreparedJob]) -> list[Any]:
         ) from None
 
 
-def _refuse_superseding(prepared: list[PreparedJob], order: list[Any]) -> None:
+def _refuse_superseding(prepared: list[PreparedJob], order: list[_Node]) -> None:
     """Raise ValueError if a job would be cancelled because its workflow supersedes itself.
 
     That is so if a job and a later one that supersedes it are both among the job itself and its
@@ -134,9 +143,9 @@ def _refuse_superseding(prepared: list[PreparedJob], order: list[Any]) -> None:
         return
     # For a place or a group, by key: the first job with that key that it depends on, and the last
     # one that supersedes, or -1.
-    spans: defaultdict[Any, dict[str, tuple[int, int]]] = defaultdict(dict)
+    spans: defaultdict[_Node, dict[str, tuple[int, int]]] = defaultdict(dict)
 
-    def extend(node: Any, more: dict[str, tuple[int, int]]) -> None:
+    def extend(node: _Node, more: dict[str, tuple[int, int]]) -> None:
         for key, (first, last) in more.items():
             known = spans[node].get(key, (first, last))
             spans[node][key] = min(first, known[0]), max(last, known[1])
@@ -175,7 +184,7 @@ def _superseding(prepared: list[PreparedJob]) -> set[int]:
 def _follows(
     spec: JobSpec,
     earlier: dict[int, list[Place]],
-    read: Callable[[Any], list[Any]],
+    read: Callable[[QuerySet[Job, object]], list[object]],
     using: str,
 ) -> Follows | None:
     if spec.after is not None and spec.after_group is not None:
@@ -185,7 +194,7 @@ def _follows(
         )
     predecessors: list[int | str | Place] = []
     instances = []
-    named = []
+    named: list[object] = []
     for one in _listed(spec.after):
         named += read(one) if isinstance(one, QuerySet) else [one]
     for one in named:
@@ -217,7 +226,7 @@ def _follows(
     return Follows(predecessors, bool(spec.even_if_failed), instances)
 
 
-def _read_from_primary(jobs: QuerySet[Any], using: str) -> list[Any]:
+def _read_from_primary(jobs: QuerySet[Job, object], using: str) -> list[object]:
     """Evaluate a queryset where its rows are written: a replica may lack some of them."""
     cached = jobs._result_cache
     if cached and all(
@@ -260,11 +269,12 @@ def _job_id(value: Any, using: str) -> int:
     return value
 
 
-def _is_job(row: Any) -> bool:
-    return row._meta.concrete_model._meta.label == "leasequeue.Job"
+def _is_job(row: Model) -> TypeGuard[Job]:
+    model = row._meta.concrete_model
+    return model is not None and model._meta.label == "leasequeue.Job"
 
 
-def _check_database(job: Any, using: str) -> None:
+def _check_database(job: Job, using: str) -> None:
     # Where it is written: it may have been read from a replica.
     home = job._rows().db
     if using not in (home, job._state.db):

@@ -57,7 +57,7 @@ def waits(rows: QuerySet[Job]) -> QuerySet[GroupWait]:
 
 
 def store(
-    rows: QuerySet[Job], wanted: list[PreparedJob], jobs: list[Any], new: Iterable[int]
+    rows: QuerySet[Job], wanted: list[PreparedJob], jobs: list[Job], new: Iterable[int]
 ) -> None:
     """Store what the new followers of a batch wait for, in the transaction that inserts them.
 
@@ -92,10 +92,10 @@ def store(
     groups = {one.group for one in dependencies if one.group is not None}
     members_of = _lock_predecessors(rows, ids, groups, inserted)
     _check_identities(rows, identities)
-    for one in dependencies:
-        if one.group in members_of:
-            one.member_count = len(members_of[one.group])
-            one.last_member_id = members_of[one.group][-1]
+    for dependency in dependencies:
+        if dependency.group in members_of:
+            dependency.member_count = len(members_of[dependency.group])
+            dependency.last_member_id = members_of[dependency.group][-1]
     table(rows).bulk_create(dependencies, batch_size=ROWS)
     _store_waits(rows, {one.job_id for one in dependencies})
 

@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from functools import cache, partial
 from heapq import nsmallest
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from django.db.models import Count, Max, Min, Q, QuerySet
 
@@ -137,7 +137,9 @@ def _affected_by(rows: QuerySet[Job], ended: list[int]) -> set[int]:
     return found
 
 
-def _with_ended_newest(rows: QuerySet[Job], pairs: Iterable[Any]) -> set[Any]:
+def _with_ended_newest(
+    rows: QuerySet[Job], pairs: Iterable[tuple[Key, int]]
+) -> set[Key]:
     """Return the keys of those pairs (key, job id) whose job neither waits nor runs."""
     newest = dict(pairs)
     left = db.with_ids(rows, newest.values(), status__in=UNFINISHED).order_by()
@@ -187,6 +189,11 @@ def progress_of(rows: QuerySet[Job], claims: dict[int, int]) -> dict[int, Progre
     return found
 
 
+Key = TypeVar("Key")
+# The jobs of a group that have one status: (status, lowest id, count, highest id).
+_StatusCount = tuple[str, int, int, int]
+
+
 class Stopped(NamedTuple):
     """The followers that a retry has not resumed."""
 
@@ -209,7 +216,7 @@ def stopped_after_retry(rows: QuerySet[Job], retried: Collection[int]) -> Stoppe
 
 def _count_removed(
     rows: QuerySet[Job],
-    of_group: dict[str, list[Any]],
+    of_group: dict[str, list[_StatusCount]],
     group: str,
     member_count: int,
     last_id: int,
@@ -220,7 +227,9 @@ def _count_removed(
     return max(0, member_count - sum(count for _, _, count, _ in of_group[group]))
 
 
-def _statuses_of(rows: QuerySet[Job], groups: set[str]) -> dict[str, list[Any]]:
+def _statuses_of(
+    rows: QuerySet[Job], groups: set[str]
+) -> dict[str, list[_StatusCount]]:
     """Return for each group (status, lowest id, count, highest id) of its jobs."""
     found = defaultdict(list)
     if groups:
@@ -228,8 +237,9 @@ def _statuses_of(rows: QuerySet[Job], groups: set[str]) -> dict[str, list[Any]]:
             rows.filter(group__in=groups).order_by().values_list("group", "status")
         )
         statuses = db.force_index(statuses, "leasequeue_group")
-        for group, *rest in statuses.annotate(Min("pk"), Count("pk"), Max("pk")):
-            found[group].append(rest)
+        counted = statuses.annotate(Min("pk"), Count("pk"), Max("pk"))
+        for group, status, lowest, count, highest in counted:
+            found[group].append((status, lowest, count, highest))
     return found
 
 

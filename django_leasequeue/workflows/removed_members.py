@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from django.db.models import Count, F, Max, Q, QuerySet
 
@@ -38,10 +38,13 @@ def count_removed(
 
 def record(rows: QuerySet[Job], dependencies: QuerySet[Dependency]) -> None:
     """Add the present members of their groups to these dependencies, in the open transaction."""
-    columns = ("pk", "group", "member_count", "last_member_id")
-    alike: defaultdict[tuple[Any, ...], list[int]] = defaultdict(list)
-    for pk, *recorded in dependencies.values_list(*columns):
-        alike[tuple(recorded)].append(pk)
+    alike: defaultdict[tuple[str | None, int | None, int | None], list[int]] = (
+        defaultdict(list)
+    )
+    for pk, group, count, last_id in dependencies.values_list(
+        "pk", "group", "member_count", "last_member_id"
+    ):
+        alike[group, count, last_id].append(pk)
     table = dependencies.model._base_manager.using(rows.db)
     for (group, count, last_id), ids in alike.items():
         members = db.force_index(rows, "leasequeue_group").filter(group=group)

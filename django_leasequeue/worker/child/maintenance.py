@@ -9,7 +9,6 @@ import random
 import threading
 from collections import defaultdict
 from math import inf
-from typing import Any
 
 from django.db import connections
 from django.db.models import QuerySet
@@ -61,10 +60,10 @@ class DutyLease:
             holder="", held_until=DatabaseNow(), due_at=DatabaseNow(pause)
         )
 
-    def _mine(self) -> QuerySet[Any]:
+    def _mine(self) -> QuerySet[Duty]:
         return self._duties.filter(name=self._name, holder=self.holder)
 
-    def _hold(self, rows: QuerySet[Any]) -> bool:
+    def _hold(self, rows: QuerySet[Duty]) -> bool:
         until = DatabaseNow(self.lease)
         return bool(rows.update(holder=self.holder, held_until=until))
 
