@@ -1,0 +1,45 @@
+"""A misspelt column is a type error, and each column has its own type.
+
+Only mypy finds the misspelt names in queries, through the plugin of django-stubs.
+"""
+
+from datetime import datetime
+from typing import Any, assert_type
+from uuid import UUID
+
+from django.db.models import QuerySet
+
+from django_leasequeue import db
+from django_leasequeue.concurrency import slots
+from django_leasequeue.models import Job
+
+# pyright has no plugin, so it doesn't know the types of columns.
+# pyright: reportAssertTypeFailure=false
+
+
+def misspelt_columns(rows: QuerySet[Job], job: Job) -> None:
+    rows.filter(statsu="pending")  # type: ignore[misc]
+    rows.exclude(statsu="pending")  # type: ignore[misc]
+    rows.order_by("-prioritty")  # type: ignore[misc]
+    rows.values("statsu")  # type: ignore[misc]
+    rows.values_list("statsu")  # type: ignore[misc]
+    rows.update(statsu="running")  # type: ignore[misc]
+    print(job.statsu)  # type: ignore[attr-defined]
+
+
+def helpers_keep_the_model(rows: QuerySet[Job]) -> None:
+    db.with_ids(rows, [1]).update(statsu="running")  # type: ignore[misc]
+    db.force_index(rows).filter(statsu="pending")  # type: ignore[misc]
+    slots.slots_of(rows).filter(status="pending")  # type: ignore[misc]
+    assert_type(db.lock_available(rows), list[Job])
+    pairs = db.lock_rows(rows.values_list("pk", "group"))
+    assert_type(pairs, list[tuple[int, str | None]])
+
+
+def custom_fields(job: Job) -> None:
+    assert_type(job.queue, str)
+    assert_type(job.group, str | None)
+    assert_type(job.run_at, datetime)
+    assert_type(job.finished_at, datetime | None)
+    assert_type(job.processing_token, UUID | None)
+    assert_type(job.args, Any)
