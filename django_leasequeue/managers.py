@@ -469,9 +469,9 @@ class JobQuerySet(VerbQuerySet["Job"]):
         since: float | None = None,
         alone: bool = False,
         at_once: int | None = None,
-        likely: db.Lane | None = None,
+        likely: object = None,
     ) -> Claim:
-        """See jobs.claim.claim."""
+        """See jobs.claim.claim. `likely` is ignored, and kept for backward compatibility."""
         return claim.claim(
             self._rows(),
             selection,
@@ -482,7 +482,6 @@ class JobQuerySet(VerbQuerySet["Job"]):
             since,
             alone,
             at_once,
-            likely,
         )
 
     @alters_data

@@ -96,7 +96,6 @@ from django_leasequeue.db.statements import (
     Lane,
     claim,
     claim_chosen,
-    claim_only_lane,
     claimed_rows,
     count_skipped,
     find_holder,

@@ -123,18 +123,6 @@ WHERE status = 'pending' AND id = ANY(ARRAY(
     ORDER BY run_at, id LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
 RETURNING {_COLUMNS}, claims, last_attempted_at::text
 """
-# Whether the lane is due, and nothing else needs a claim's attention. NULL if nothing is due.
-# The row without a queue is that of _LIMITS: its `priority` is the `blocked` of limited jobs.
-_IS_ONLY_LANE = """
-    SELECT BOOL_AND(queue IS NOT NULL AND queue = %(queue)s AND priority = %(priority)s
-        AND suspect = %(suspect)s AND any_keyed = 0)
-    FROM ({lanes}) seen(queue, priority, due_in, suspect, any_keyed)
-    WHERE due_in <= 0 OR (queue IS NULL AND priority <= 4)
-"""
-CLAIM_ONLY_LANE, CLAIM_ONLY_LANE_OF_QUEUES = (
-    CLAIM.replace("ORDER BY", f"AND ({_IS_ONLY_LANE.format(lanes=lanes)}) ORDER BY")
-    for lanes in (LANES, LANES_OF_QUEUES)
-)
 
 LOCK_DUE = f"""
 SELECT {_COLUMNS}, claims + 1, STATEMENT_TIMESTAMP()::text FROM leasequeue_job

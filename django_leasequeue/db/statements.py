@@ -8,7 +8,6 @@ They are written as SQL, by the same names in `postgresql`, `mysql` and `sqlite`
   the smallest `blocked` of pending limited jobs, and the seconds until a waiting line is due;
 - ALL_LANES, ALL_LANES_OF_QUEUES: these lanes and those of limited jobs, at one instant;
 - CLAIM: start the first due jobs of a lane that have no concurrency key;
-- CLAIM_ONLY_LANE, CLAIM_ONLY_LANE_OF_QUEUES, on PostgreSQL: LANES and CLAIM in one;
 - LOCK_DUE, LOCK_ONE, START_LOCKED: the same in two steps, for a caller that chooses among jobs;
   LOCK_DUE_LIMITED: LOCK_DUE for a lane of limited jobs (`blocked` is 4: states.LIMITED);
 - CLAIMED: what a claim has started;
@@ -285,26 +284,6 @@ def claim(
             if left := limit - len(found):
                 found += _claimed(rows, "CLAIM", {**values, "limit": left})
     return found
-
-
-def claim_only_lane(
-    rows: QuerySet[Job],
-    limit: int,
-    target: Mapping[str, Any],
-    queues: Sequence[str] | None,
-) -> list[ClaimedRow]:
-    """Do as claim() for one lane, if the same statement finds that no other of `queues` is due.
-
-    Starts nothing if the lane's queue is paused, if jobs with keys or limits may be claimed, or if
-    a waiting line is due. Nor on any database but PostgreSQL at READ COMMITTED.
-    """
-    connection = transaction.get_connection(rows.db)
-    if connection.vendor != "postgresql" or not is_read_committed(connection):
-        return []
-    name = "CLAIM_ONLY_LANE_OF_QUEUES" if queues else "CLAIM_ONLY_LANE"
-    return _claimed(
-        rows, name, {**target, "limit": limit, "queues": list(queues or ())}
-    )
 
 
 def claim_chosen(

@@ -95,8 +95,6 @@ class Claim(NamedTuple):
     # Whether expired jobs may be left to cancel: the next claim should look again.
     more_expired: bool = False
     moved_lines: bool = False
-    # The lane of the jobs, if no other was due and none had a key or a limit.
-    only_lane: db.Lane | None = None
 
 
 def claim(
@@ -109,7 +107,6 @@ def claim(
     since: float | None,
     solo: bool,
     at_once: int | None = None,
-    likely: db.Lane | None = None,
 ) -> Claim:
     """Take up to `limit` jobs for `worker` under `token`, and return them.
 
@@ -123,9 +120,6 @@ def claim(
 
     `at_once`: how many of the jobs the worker starts at once; None if all. Limited jobs are not
     claimed beyond that.
-
-    `likely`: the `only_lane` of an earlier claim, if new jobs are expected there. On PostgreSQL a
-    right guess saves a statement, and a wrong one costs one. The same jobs are taken either way.
     """
     if since is not None:
         found = db.retry_transient(rows.db, RERUN_FOR, db.claimed_rows, rows, token)
@@ -134,39 +128,10 @@ def claim(
 
     def take() -> Claim:
         more = expired and _end_overdue(rows, selection)
-        if likely is not None and likely.solo == solo and not more:
-            jobs = _claim_likely(rows, selection, limit, token, worker, likely)
-            if jobs:
-                return Claim(jobs, 0.0, solo_due=solo, only_lane=likely)
         done = _claim(rows, selection, limit, token, worker, expired, solo, at_once)
-        if likely is not None:
-            # The guess failed and may fail again, so this lane is not offered for the next one.
-            done = done._replace(only_lane=None)
         return done._replace(due_in=0.0, more_expired=True) if more else done
 
     return db.retry_transient(rows.db, RERUN_FOR, take)
-
-
-def _claim_likely(
-    rows: QuerySet[Job],
-    selection: QueueSelection,
-    limit: int,
-    token: UUID,
-    worker: str,
-    lane: db.Lane,
-) -> list[ClaimedJob]:
-    """Take jobs of this lane by one statement, or none if there is anything to choose."""
-    if db.unwritable_jobs(rows.db):
-        return []
-    sent_at = clock.now()
-    wanted = None if selection.accepts_all else selection.named
-    try:
-        found = db.claim_only_lane(rows, limit, _target(lane, token, worker), wanted)
-    except Error as error:
-        if not db.is_refusal(error, transaction.get_connection(rows.db)):
-            raise
-        return []
-    return _jobs(found, selection, token, worker, sent_at)
 
 
 def _claim(
@@ -199,7 +164,6 @@ def _claim(
     if not due:
         return Claim([], min(waits, default=None), solo_due, moved_lines=moved)
     targets = [_target(lane, token, worker) for lane in due]
-    only_lane = None
     unwritable = db.unwritable_jobs(rows.db)
     try:
         if due[0].any_keyed or unwritable or any(lane.limited for lane in due):
@@ -209,8 +173,6 @@ def _claim(
             keyed, moved = admission.saw_keys, moved or admission.moved_lines
         else:
             found, keyed = db.claim(rows, limit, targets), False
-            if sum(lane.due_in <= 0 or lane.limited for lane in seen) == 1:
-                only_lane = due[0]
     except Error as error:
         if not db.is_refusal(error, transaction.get_connection(rows.db)):
             raise
@@ -229,9 +191,7 @@ def _claim(
         waits += [0.0 for target in targets if _due(rows, target, unwritable).exists()]
     claimed = _jobs(found, selection, token, worker, sent_at)
     due_in = min(waits, default=None)
-    return Claim(
-        claimed, due_in, solo_due, keyed, moved_lines=moved, only_lane=only_lane
-    )
+    return Claim(claimed, due_in, solo_due, keyed, moved_lines=moved)
 
 
 def _target(lane: db.Lane, token: UUID, worker: str) -> dict[str, Any]:

@@ -87,22 +87,6 @@ def claim_all(number, limit=3):
     return taken
 
 
-@pytest.mark.skipif(connection.vendor != "postgresql", reason="no other guesses")
-def test_no_job_twice_if_the_lane_is_guessed():
-    make(120)
-    [lane] = db.lanes(Job.objects.all())
-
-    def take():
-        taken = []
-        while found := claim(3, expired=False, likely=lane):
-            taken += ids(found)
-        return taken
-
-    with in_thread(take) as first, in_thread(take) as second:
-        taken = take() + first.result() + second.result()
-    assert sorted(taken) == sorted(ids(Job.objects.all()))
-
-
 def test_no_job_twice():
     """Eight workers that all get some empty the queue: each job is claimed once.
 

@@ -4,16 +4,15 @@ import datetime as dt
 import json
 import uuid
 from datetime import timedelta
-from functools import partial
 
 import pytest
 from django.db import DatabaseError, connection
 
-from django_leasequeue import Rate, clock
+from django_leasequeue import clock
 from django_leasequeue.db import WORKER_IDS, DatabaseNow, database_now
 from django_leasequeue.jobs import claim as claim_module
 from django_leasequeue.jobs.queues import QueueSelection
-from django_leasequeue.models import Job, Queue, WaitingLine
+from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Released, RetryLater, Snoozed, Succeeded
 from django_leasequeue.states import Status
 from django_leasequeue.testing import moving_clock
@@ -644,74 +643,3 @@ def test_bytes_in_a_row_do_not_stop_a_large_claim():
         sql = "UPDATE leasequeue_job SET args = %s WHERE id = %s"
         cursor.execute(sql, [b"[100, 200]", jobs[1].id])
     assert [job.fence for job in claim(500)] == [(job.id, 1) for job in jobs]
-
-
-# --- A guess at the lane
-
-guesses = pytest.mark.skipif(
-    connection.vendor != "postgresql", reason="others look for lanes first"
-)
-
-
-@pytest.fixture(params=["*", "first,usual"])
-def guess(request):
-    """Claims one job, expecting it in the queue "usual"."""
-    selection = QueueSelection.parse(request.param)
-
-    def claim_one(likely=None, **options):
-        return Job.objects.claim(
-            selection, 1, uuid.uuid4(), WORKER, expired=False, likely=likely, **options
-        )
-
-    JobFactory(queue="usual")
-    return partial(claim_one, claim_one().only_lane)
-
-
-@guesses
-def test_a_right_guess_takes_one_statement(guess):
-    JobFactory(queue="first", scheduled=True)
-    for job in JobFactory.create_batch(2, queue="usual"):
-        with statements() as seen:
-            found = guess()
-        assert (ids(found.jobs), len(seen)) == ([job.id], 1)
-        assert found.only_lane.queue == "usual"
-
-
-@pytest.mark.parametrize(
-    "before",
-    [
-        {"queue": "first"},
-        {"priority": 1},
-        {"concurrency": "k"},
-        {"rate": Rate("k", 1, per=60)},
-    ],
-    ids=lambda options: next(iter(options)),
-)
-def test_a_guess_overtakes_no_job(guess, before):
-    first = add.using(**{"queue": "usual", **before}).dispatch(1, 2).job
-    Job.objects.filter(pk=first.pk).update(run_at=soon(-3600))
-    JobFactory(queue="usual")
-    assert ids(guess().jobs) == [first.id]
-
-
-def test_a_guess_takes_nothing_of_a_paused_queue(guess):
-    JobFactory(queue="usual")
-    Queue.objects.pause("usual")
-    assert guess().jobs == []
-
-
-def test_a_guess_keeps_solo_jobs_apart_and_tells_of_them(guess):
-    job = JobFactory(queue="usual")
-    assert guess(alone=True).jobs == []
-    JobFactory(queue="usual", suspect=1)
-    found = guess()
-    assert (ids(found.jobs), found.solo_due) == ([job.id], True)
-
-
-def test_a_guess_does_not_pass_a_line_that_is_due(guess):
-    JobFactory(queue="usual")
-    WaitingLine.objects.create(
-        id=1, key="k", wake_at=soon(-1), used_at=soon(-1), kept_until=soon(60)
-    )
-    assert guess().only_lane is None
-    assert WaitingLine.objects.get().wake_at is None

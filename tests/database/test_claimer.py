@@ -3,7 +3,7 @@
 from math import inf
 
 import pytest
-from django.db import OperationalError, connection
+from django.db import OperationalError
 
 from django_leasequeue import clock
 from django_leasequeue.models import Job
@@ -230,29 +230,3 @@ def test_a_row_that_spoils_the_claim_does_not_end_the_worker(claimer, monkeypatc
 
     monkeypatch.setattr(QUERYSET, "claim", claim)
     assert claimer.claim(4) is None
-
-
-@pytest.mark.skipif(connection.vendor != "postgresql", reason="no other notifies")
-@pytest.mark.parametrize(
-    ("is_notified", "queues", "expected"),
-    [
-        (True, "aaaa", [2, 2, 1, 1]),
-        (False, "aaaa", [2, 2, 2, 2]),
-        (True, "abab", [2, 2, 2, 2]),
-        (True, "aabbbb", [2, 2, 3, 2, 2, 1]),
-    ],
-)
-def test_the_lane_is_guessed_when_notified_while_it_stays_the_same(
-    leases, awake, monkeypatch, is_notified, queues, expected
-):
-    now, reach = clock.now(), DatabaseReach("default")
-    monkeypatch.setattr(clock, "now", lambda: now)
-    claimer = Claimer(options(), "host:1", leases, awake, reach, lambda: is_notified)
-    claimer.claim(4)
-    sent = []
-    for queue in queues:
-        JobFactory(queue=queue)
-        with statements() as seen:
-            assert claimer.claim(4).jobs
-        sent.append(len(seen))
-    assert sent == expected

@@ -5,7 +5,6 @@ import uuid
 import pytest
 from django.db import Error, connection, transaction
 
-from django_leasequeue import db
 from django_leasequeue.concurrency import slots
 from django_leasequeue.db import locks
 from django_leasequeue.jobs.queues import QueueSelection
@@ -87,16 +86,6 @@ def test_a_claim_takes_the_others(caplog):
     found = Job.objects.claim(QueueSelection.parse("*"), 4, uuid.uuid4(), WORKER)
     assert (found.jobs, found.due_in) == ([], None)
     assert caplog.text.count("refuses") == 1
-
-
-@pytest.mark.django_db(transaction=True)
-@pytest.mark.skipif(connection.vendor != "postgresql", reason="no other guesses")
-def test_so_does_a_claim_that_guesses_the_lane():
-    JobFactory(group=REFUSED)
-    [lane] = db.lanes(Job.objects.all())
-    for _ in range(2):
-        good = JobFactory()
-        assert ids(claim(4, likely=lane)) == [good.pk]
 
 
 def test_past_leases_of_the_others_are_recovered():

@@ -260,19 +260,6 @@ def test_a_dispatch_ends_the_sleep(listener):
     assert Job.objects.count() == 3
 
 
-def test_a_notification_that_ends_the_sleep_is_noticed_once(listener):
-    sleep_until_told_that_it_waits(listener)
-    assert not listener.take_notice()
-
-    def dispatch(seconds):
-        add.dispatch(1, 2)
-        eventually(lambda: listener._unheeded)
-
-    with mock.patch.object(listener.wakeup, "sleep", dispatch):
-        listener.sleep(FOR_EVER)
-    assert [listener.take_notice(), listener.take_notice()] == [True, False]
-
-
 def test_what_came_since_the_look_ends_the_next_sleep_at_once(listener):
     sleep_until_told_that_it_waits(listener)
     add.dispatch(1, 2)

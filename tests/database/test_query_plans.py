@@ -174,16 +174,6 @@ def test_158_claim_beside_a_paused_backlog(queues, exclude, first):
     assert_cheap(seen)
 
 
-@pytest.mark.parametrize("queues", ["q1", "*"])
-def test_claim_that_guesses_its_lane(queues):
-    lanes = db.lanes(Job.objects.using("other"), ["q1"])
-    likely = min(lanes, key=lambda lane: lane.due_in)
-    with watched("other") as seen:
-        jobs = claim(LIMIT, queues, using="other", expired=False, likely=likely)
-    assert len(jobs) == LIMIT
-    assert_cheap(seen)
-
-
 def test_claim_that_finds_nothing():
     """A worker whose queue is empty asks for lanes and lost leases, and no more."""
     with watched("other") as seen:

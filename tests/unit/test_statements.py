@@ -31,8 +31,6 @@ def test_each_claim_returns_what_a_claimed_job_has(texts):
             listed = re.sub(r"CASE WHEN nonce IS NULL THEN (\w+) END", r"\1", listed)
             found[name] = [column.strip() for column in listed.split(",")]
     in_one = {"CLAIMED"} if texts is mysql else {"CLAIM", "CLAIMED"}
-    if texts is postgresql:
-        in_one |= {"CLAIM_ONLY_LANE", "CLAIM_ONLY_LANE_OF_QUEUES"}
     assert found.keys() == {*in_one, "LOCK_DUE", "LOCK_DUE_LIMITED", "LOCK_ONE"}
     for name, columns in found.items():
         if name in in_one:

@@ -5,7 +5,6 @@ claimed by a process that then died are known and given back. If the answer to a
 the same token is used until there is an answer: it tells what was claimed.
 """
 
-from collections.abc import Callable
 from math import inf
 from typing import Protocol
 from uuid import UUID
@@ -72,10 +71,7 @@ class Claims(Protocol):
 
 
 class Claimer:
-    """Claims jobs as `worker`. `reach`: whether tasks of this process can run.
-
-    `is_notified()`: whether the database has just told of a new job.
-    """
+    """Claims jobs as `worker`. `reach`: whether tasks of this process can run."""
 
     def __init__(
         self,
@@ -84,7 +80,6 @@ class Claimer:
         leases: SupervisorLink,
         wakeup: Wakeup,
         reach: DatabaseReach,
-        is_notified: Callable[[], bool] = lambda: False,
     ) -> None:
         self._options, self._worker = options, worker
         self._leases, self._wakeup, self._reach = leases, wakeup, reach
@@ -94,7 +89,6 @@ class Claimer:
         self._bounded = TimeLimit(options.database)
         self._unanswered = UnansweredClaims(options.database, self._bounded, leases)
         self._free_slots = FreeSlotCheck()
-        self._is_notified, self._likely = is_notified, LikelyLane()
         part = shortest_lease(self._selection) / _PART_OF_A_LEASE
         self._expired_every = min(max(part, _EXPIRED_AT_LEAST), _EXPIRED_EVERY)
         # When to look for leases that have ended.
@@ -178,7 +172,6 @@ class Claimer:
         self, token: UUID, limit: int, solo: bool, at_once: int | None, expired: bool
     ) -> tuple[Claim, bool]:
         """Claim; return the answer, and whether leases that have ended were looked for."""
-        likely = self._likely.lane if self._is_notified() else None
 
         def claim() -> Claim:
             return self._jobs.claim(
@@ -190,7 +183,6 @@ class Claimer:
                 since=self._since,
                 alone=solo,
                 at_once=at_once,
-                likely=likely,
             )
 
         self._free_slots.look(self._jobs)
@@ -200,8 +192,6 @@ class Claimer:
             expired = True
             self._free_slots.look(self._jobs, now=True)
             found = claim()
-        if found.jobs or likely is not None:
-            self._likely.saw(found)
         return found, expired
 
     def _failed(self, error: Exception, sent_at: float) -> float:
@@ -232,25 +222,6 @@ class Claimer:
                 self._leases.claimed(token, [])
             else:
                 self._unanswered.add(token, lost_at)
-
-
-class LikelyLane:
-    """Guesses the lane of the next new job: that of the last two claims, if they had the same.
-
-    A wrong guess costs a statement. So a worker seldom guesses if its jobs come in many lanes or
-    mostly go to other workers.
-    """
-
-    def __init__(self) -> None:
-        self.lane: db.Lane | None = None
-        self._last: tuple[str, int] | None = None
-
-    def saw(self, claim: Claim) -> None:
-        """Note the answer to a claim that took jobs, or was expected to."""
-        lane = claim.only_lane if claim.jobs else None
-        name = None if lane is None else (lane.queue, lane.priority)
-        self.lane = lane if name == self._last else None
-        self._last = name
 
 
 class UnansweredClaims:

@@ -78,10 +78,6 @@ class IdleSleep:
     def found(self) -> None:
         """Note that a look has found jobs."""
 
-    def take_notice(self) -> bool:
-        """Return whether a notification ended the last sleep; True only once for each."""
-        return False
-
     def close(self) -> None:
         """End what watches for jobs."""
 
@@ -120,7 +116,7 @@ class Listener(IdleSleep):
         self._state = State.AWAY
         # Notifications since the loop last woke up; wake-ups since it last found a job.
         self._unheeded = self._fruitless = 0
-        self._is_asleep = self._stopping = self._was_notified = False
+        self._is_asleep = self._stopping = False
         self._rest = _FIRST_REST
         # By clock.now(): when the state began, and when to wake the loop once more.
         self._since = 0.0
@@ -146,10 +142,6 @@ class Listener(IdleSleep):
     def found(self) -> None:
         self._fruitless = 0
 
-    def take_notice(self) -> bool:
-        was_notified, self._was_notified = self._was_notified, False
-        return was_notified
-
     def sleep(self, seconds: float) -> None:
         if self._thread.ident is None:
             self._thread.start()
@@ -165,8 +157,8 @@ class Listener(IdleSleep):
         self._wakeup.sleep(seconds)
         with self._lock:
             self._is_asleep = False
-            self._was_notified = self._unheeded > 0
-            self._fruitless += self._was_notified
+            if self._unheeded:
+                self._fruitless += 1
             self._unheeded = 0
             must_rest = self._fruitless >= _FRUITLESS
         if must_rest:

@@ -74,9 +74,7 @@ class Loop:
         self._look_at = 0.0
         self._solo = SoloPolicy(options.suspects)
         reach = DatabaseReach(options.database)
-        self._claimer = claimer or Claimer(
-            options, worker, leases, wakeup, reach, self._idle.take_notice
-        )
+        self._claimer = claimer or Claimer(options, worker, leases, wakeup, reach)
         self._executor = Executor(options, leases, running, stop, wakeup.wake, reach)
         self._background: list[Pruner | Scheduler] = []
         # A caller that asked for one job alone waits for no other work.
