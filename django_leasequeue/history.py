@@ -199,9 +199,9 @@ def begun(job: Job, now: datetime) -> Iterator[Event]:
     yield _dispatched(job)
     if job.suppressed:
         sentence = ngettext(
-            "%(count)d later dispatch had the same dedup id and made no new job.",
-            "%(count)d later dispatches had the same dedup id and made no new job; this was the "
-            "last.",
+            "%(count)d later dispatch had the same dedup id and created no new job.",
+            "%(count)d later dispatches had the same dedup id and created no new job; this was "
+            "the last.",
             job.suppressed,
         )
         data = {"count": job.suppressed}
@@ -214,7 +214,7 @@ def begun(job: Job, now: datetime) -> Iterator[Event]:
         if job.expires_at <= now:
             yield _expired(max(job.expires_at, job.created_at))
         else:
-            sentence = _("It expires then, unless it has started.")
+            sentence = _("Expires, unless it has started.")
             yield Event(job.expires_at, Kind.EXPIRES, sentence)
 
 
@@ -247,9 +247,7 @@ def _due(job: Job, now: datetime) -> Iterator[Event]:
     if job.expires_at and job.started_at is None and job.expires_at <= job.run_at:
         return  # it expires before its time comes
     if job.run_at > now and job.status == Status.PENDING:
-        sentence = (
-            _("Its next run is due then.") if job.claims else _("It is due then.")
-        )
+        sentence = _("Next run is due.") if job.claims else _("Becomes due.")
         yield Event(job.run_at, Kind.DUE, sentence)
     elif (
         job.run_at > job.created_at + _AT_ONCE
@@ -259,7 +257,7 @@ def _due(job: Job, now: datetime) -> Iterator[Event]:
         )
     ):
         # A retry or a snooze would have moved run_at past the first claim: this is the first time.
-        yield Event(job.run_at, Kind.DUE, _("It became due."))
+        yield Event(job.run_at, Kind.DUE, _("Became due."))
 
 
 # What people or its own task did to a job, and its being given back
@@ -283,7 +281,9 @@ def by_hand(job: Job) -> Iterator[Event]:
             sentence = _("Its result could not be stored.")
             yield Event(at, Kind(kind), sentence, str(data.get("reason", "")), data)
         elif kind == row_updates.UNBLOCKED:
-            yield Event(at, Kind.UNBLOCKED, _("The jobs that it follows have ended."))
+            yield Event(
+                at, Kind.UNBLOCKED, _("The jobs that it follows have finished.")
+            )
         elif kind == row_updates.CANCELLED and data.keys() & {"predecessor", "group"}:
             yield Event(at, Kind.CANCELLED, cancelled_after(data), data=data)
         elif kind in _words():
@@ -316,16 +316,16 @@ def _words() -> dict[str, tuple[str, str]]:
             ),
         ),
         row_updates.RETRIED: (
-            _("Set to run again, in a new round."),
-            _("Set to run again by %(by)s, in a new round."),
+            _("Requeued for a new round of attempts."),
+            _("Requeued by %(by)s for a new round of attempts."),
         ),
         row_updates.MADE_DUE: (
-            _("Made due at once."),
-            _("Made due at once by %(by)s."),
+            _("Rescheduled to run immediately."),
+            _("Rescheduled to run immediately by %(by)s."),
         ),
         row_updates.CHANGED: (
-            _("Changed. Before: %(was)s."),
-            _("Changed by %(by)s. Before: %(was)s."),
+            _("Changed. Previous values: %(was)s."),
+            _("Changed by %(by)s. Previous values: %(was)s."),
         ),
     }
 
@@ -359,24 +359,22 @@ def _released(data: dict[str, Any]) -> str:
     words = {"worker": data.get("worker"), "by": data.get("by")}
     match data.get("why"):
         case row_updates.WORKER_STOPS:
-            sentence = _("Given back by %(worker)s, which was stopped.")
+            sentence = _("Released by %(worker)s, which was stopped.")
         case row_updates.NEIGHBOUR_TIMEOUT:
             sentence = _(
-                "Given back: %(worker)s was killed because another of its jobs did not stop at "
-                "its time limit."
+                "Released: %(worker)s was killed because another of its jobs did not stop at its "
+                "time limit."
             )
         case row_updates.WORKER_STALLED:
-            sentence = _("Given back: %(worker)s had stalled and was replaced.")
+            sentence = _("Released: %(worker)s had stalled and was replaced.")
         case row_updates.LEASE_LOST:
-            sentence = _(
-                "Given back by %(worker)s, which could no longer be sure of its lease."
-            )
+            sentence = _("Released by %(worker)s, which could not confirm its lease.")
         case row_updates.BY_HAND if data.get("by"):
-            sentence = _("Taken from its worker by %(by)s.")
+            sentence = _("Released from its worker by %(by)s.")
         case row_updates.BY_HAND:
-            sentence = _("Taken from its worker by hand.")
+            sentence = _("Released from its worker manually.")
         case _:
-            sentence = _("Given back.")
+            sentence = _("Released.")
     return sentence % words
 
 
@@ -451,11 +449,11 @@ def _lease(job: Job, until: datetime, now: datetime) -> Event:
     data = {"worker": job.worker, "until": until, "renewed": renewed}
     words = {"worker": job.worker, "until": local_time(until), "held": span(held)}
     if until <= now:
-        sentence = _("The lease of %(worker)s ended without a renewal.")
+        sentence = _("The lease of %(worker)s expired without a renewal.")
     elif renewed:
-        sentence = _("The lease of %(worker)s ends, unless it is renewed again.")
+        sentence = _("The lease of %(worker)s expires, unless it is renewed again.")
     else:
-        sentence = _("The lease of %(worker)s ends, unless it is renewed.")
+        sentence = _("The lease of %(worker)s expires, unless it is renewed.")
     return Event(until, Kind.LEASE_ENDS, sentence % words, data=data)
 
 
@@ -467,7 +465,7 @@ def failures(job: Job) -> Iterator[Event]:
     found = job.errors if isinstance(job.errors, list) else [job.errors]
     for entry in found:
         if not isinstance(entry, dict):
-            yield Event(None, Kind.ATTEMPT_FAILED, _("An error."), str(entry))
+            yield Event(None, Kind.ATTEMPT_FAILED, _("An error occurred."), str(entry))
         elif isinstance(how := entry.get("death"), str):
             yield _lost(entry, how)
         else:
@@ -494,7 +492,7 @@ def _failed(entry: dict[str, Any]) -> Event:
     times = entry.get("times")
     if isinstance(times, int) and times > 1:
         words["times"] = times
-        sentence = _("Given back %(times)s times in a row: %(error)s")
+        sentence = _("Released %(times)s times in a row: %(error)s")
     detail, message = entry.get("traceback") or "", entry.get("message")
     if not detail and isinstance(message, str) and message not in error:
         detail = message  # of several lines
@@ -517,14 +515,14 @@ def steps(
 ) -> Iterator[Event]:
     """Yield the newest steps of the job, and whether there are earlier ones."""
     if len(found) > MOST_STEPS:
-        yield Event(None, Kind.MORE_STEPS, _("There are earlier steps."))
+        yield Event(None, Kind.MORE_STEPS, _("Earlier steps are not shown."))
     for step in reversed(found[:MOST_STEPS]):
         names = ("name", "round", "attempt", "worker", "seconds")
         data = {name: getattr(step, name) for name in names}
-        sentence = _("Step “%(name)s” is recorded, after %(seconds)s seconds.")
+        sentence = _("Step “%(name)s” completed in %(seconds)s seconds.")
         if step.round != job.round:
             sentence = _(
-                "Step “%(name)s” of round %(round)s was recorded, after %(seconds)s seconds."
+                "Step “%(name)s” of round %(round)s completed in %(seconds)s seconds."
             )
         words = {**data, "seconds": f"{step.seconds:.3g}"}
         yield Event(step.recorded_at, Kind.STEP, sentence % words, result(step), data)
@@ -536,7 +534,7 @@ def progress(job: Job) -> Iterator[Event]:
     if said is None:
         return
     if not isinstance(said, dict):
-        yield Event(None, Kind.PROGRESS, _("Its progress:"), str(said))
+        yield Event(None, Kind.PROGRESS, _("Progress:"), str(said))
         return
     words = {name: said.get(name) for name in ("done", "total", "text")}
     sentence = _("Progress: %(done)s of %(total)s.")
@@ -576,10 +574,10 @@ def ended(job: Job) -> Iterator[Event]:
     }
     data = {"attempts": job.attempts, "max_attempts": job.max_attempts}
     if job.status == Status.SUCCEEDED:
-        sentence = _("Succeeded, after %(span)s.")
+        sentence = _("Succeeded after %(span)s.")
         yield Event(job.finished_at, Kind.SUCCEEDED, sentence % words, data=data)
     elif job.status == Status.FAILED:
-        sentence = _("Failed for good, after %(attempts)s of %(max)s attempts.")
+        sentence = _("Failed permanently after %(attempts)s of %(max)s attempts.")
         yield Event(job.finished_at, Kind.FAILED, sentence % words, data=data)
     elif job.status == Status.CANCELLED and not _has_cancel_event(job):
         yield Event(job.finished_at, Kind.CANCELLED, _("Cancelled."), data=data)

@@ -99,7 +99,7 @@ class MonitoringView(View):
         try:
             return self._respond(request, database)
         except Error:
-            logger.exception("The database %r could not be asked.", database)
+            logger.exception("The database %r could not be queried.", database)
             return _unknown()
 
     def _respond(self, request: HttpRequest, database: str) -> HttpResponse:

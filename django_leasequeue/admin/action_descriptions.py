@@ -75,7 +75,7 @@ def _has_no_window(job: JobRow) -> bool:
     return job.dedup_id is None or is_over
 
 
-_ENDED: dict[str, Any] = dict.fromkeys(FINAL, _("not changed: it has ended"))
+_ENDED: dict[str, Any] = dict.fromkeys(FINAL, _("not changed: already finished"))
 # Answers of every action; some say more of jobs that are locked.
 _OTHERS = {
     "busy": ngettext_lazy(
@@ -86,8 +86,8 @@ _OTHERS = {
         "count",
     ),
     "gone": ngettext_lazy(
-        "%(count)d job was not changed, since it is not there any more: %(jobs)s.",
-        "%(count)d jobs were not changed, since they are not there any more: %(jobs)s.",
+        "%(count)d job was not changed, since it no longer exists: %(jobs)s.",
+        "%(count)d jobs were not changed, since they no longer exist: %(jobs)s.",
         "count",
     ),
     "unmatched": ngettext_lazy(
@@ -110,24 +110,25 @@ CANCEL = JobAction(
     selected=_("Cancel the selected jobs"),
     title=_("Cancel jobs?"),
     effects={
-        Status.PENDING: _("is cancelled at once"),
+        Status.PENDING: _("will be cancelled immediately"),
         Status.RUNNING: _(
-            "is asked to stop; a task that does not check for this runs to its end"
+            "will be asked to stop; a task that does not check for cancellation runs to "
+            "completion"
         ),
         **_ENDED,
     },
     answers={
         "cancelled": ngettext_lazy(
-            "%(count)d job is cancelled.", "%(count)d jobs are cancelled.", "count"
+            "%(count)d job was cancelled.", "%(count)d jobs were cancelled.", "count"
         ),
         "requested": ngettext_lazy(
-            "%(count)d running job is asked to stop.",
-            "%(count)d running jobs are asked to stop.",
+            "%(count)d running job was asked to stop.",
+            "%(count)d running jobs were asked to stop.",
             "count",
         ),
         "unchanged": ngettext_lazy(
-            "%(count)d job was not changed, since it had ended: %(jobs)s.",
-            "%(count)d jobs were not changed, since they had ended: %(jobs)s.",
+            "%(count)d job was not changed, since it had already finished: %(jobs)s.",
+            "%(count)d jobs were not changed, since they had already finished: %(jobs)s.",
             "count",
         ),
         **_OTHERS,
@@ -139,9 +140,9 @@ RETRY = JobAction(
     selected=_("Run the selected jobs again"),
     title=_("Run jobs again?"),
     effects={
-        Status.PENDING: _("not changed: it waits"),
-        Status.RUNNING: _("not changed: it runs"),
-        **dict.fromkeys(FINAL, _("runs again, in a new round")),
+        Status.PENDING: _("not changed: pending"),
+        Status.RUNNING: _("not changed: running"),
+        **dict.fromkeys(FINAL, _("will run again, with its attempts reset")),
     },
     answers={
         "retried": ngettext_lazy(
@@ -150,15 +151,15 @@ RETRY = JobAction(
             "count",
         ),
         "conflicts": ngettext_lazy(
-            "%(count)d job was not changed, since another has its dedup id by now, or a "
-            "predecessor's: %(jobs)s.",
-            "%(count)d jobs were not changed, since others have their dedup ids by "
-            "now, or a predecessor's: %(jobs)s.",
+            "%(count)d job was not changed, since another job now holds its dedup id or that of "
+            "a predecessor: %(jobs)s.",
+            "%(count)d jobs were not changed, since other jobs now hold their dedup ids or those "
+            "of their predecessors: %(jobs)s.",
             "count",
         ),
         "unfinished": ngettext_lazy(
-            "%(count)d job was not changed, since it waits or runs: %(jobs)s.",
-            "%(count)d jobs were not changed, since they wait or run: %(jobs)s.",
+            "%(count)d job was not changed, since it is pending or running: %(jobs)s.",
+            "%(count)d jobs were not changed, since they are pending or running: %(jobs)s.",
             "count",
         ),
         **_OTHERS,
@@ -177,8 +178,8 @@ RUN = JobAction(
     selected=_("Run the selected delayed jobs now"),
     title=_("Run delayed jobs now?"),
     effects={
-        Status.PENDING: _("is due now, if it was delayed"),
-        Status.RUNNING: _("not changed: it runs"),
+        Status.PENDING: _("will become due now, if it is delayed"),
+        Status.RUNNING: _("not changed: running"),
         **_ENDED,
     },
     answers={
@@ -191,8 +192,8 @@ RUN = JobAction(
             "count",
         ),
         "not_waiting": ngettext_lazy(
-            "%(count)d job was not changed, since it runs or has ended: %(jobs)s.",
-            "%(count)d jobs were not changed, since they run or have ended: %(jobs)s.",
+            "%(count)d job was not changed, since it is running or finished: %(jobs)s.",
+            "%(count)d jobs were not changed, since they are running or finished: %(jobs)s.",
             "count",
         ),
         **_OTHERS,
@@ -206,13 +207,15 @@ CHANGE_JOBS = JobAction(
     selected=_("Change the selected pending jobs"),
     title=_("Change jobs?"),
     effects={
-        Status.PENDING: _("gets the values that you enter below, and keeps the others"),
-        Status.RUNNING: _("not changed: it runs"),
+        Status.PENDING: _(
+            "will get the values that you enter below, and keep its other values"
+        ),
+        Status.RUNNING: _("not changed: running"),
         **_ENDED,
     },
     answers={
         "changed": ngettext_lazy(
-            "%(count)d job is changed.", "%(count)d jobs are changed.", "count"
+            "%(count)d job was changed.", "%(count)d jobs were changed.", "count"
         ),
         "unchanged": ngettext_lazy(
             "%(count)d job was not changed, since it already had these values: %(jobs)s.",
@@ -220,10 +223,10 @@ CHANGE_JOBS = JobAction(
             "count",
         ),
         "conflicts": ngettext_lazy(
-            "%(count)d job was not changed, since another has its dedup id in the new queue: "
-            "%(jobs)s.",
-            "%(count)d jobs were not changed, since others have their dedup ids in the new queue: "
-            "%(jobs)s.",
+            "%(count)d job was not changed, since another job holds its dedup id in the new "
+            "queue: %(jobs)s.",
+            "%(count)d jobs were not changed, since other jobs hold their dedup ids in the new "
+            "queue: %(jobs)s.",
             "count",
         ),
         "not_waiting": RUN.answers["not_waiting"],
@@ -235,25 +238,25 @@ CHANGE_JOBS = JobAction(
 RELEASE = JobAction(
     name="release",
     action=actions.RELEASE,
-    selected=_("Take the selected jobs from their workers"),
-    title=_("Take jobs from their workers?"),
+    selected=_("Release the selected jobs from their workers"),
+    title=_("Release jobs from their workers?"),
     effects={
-        Status.PENDING: _("not changed: it waits"),
+        Status.PENDING: _("not changed: pending"),
         Status.RUNNING: _(
-            "is taken from its worker and waits again, or is cancelled if that was requested. "
+            "will be released from its worker and requeued, or cancelled if that was requested. "
             "Until the worker notices, the job may run twice at the same time"
         ),
         **_ENDED,
     },
     answers={
         "released": ngettext_lazy(
-            "%(count)d job was taken from its worker and waits again.",
-            "%(count)d jobs were taken from their workers and wait again.",
+            "%(count)d job was released from its worker and requeued.",
+            "%(count)d jobs were released from their workers and requeued.",
             "count",
         ),
         "cancelled": ngettext_lazy(
-            "%(count)d job was taken from its worker and is cancelled, as requested.",
-            "%(count)d jobs were taken from their workers and are cancelled, as requested.",
+            "%(count)d job was released from its worker and cancelled, as requested.",
+            "%(count)d jobs were released from their workers and cancelled, as requested.",
             "count",
         ),
         "not_running": ngettext_lazy(
@@ -276,17 +279,19 @@ REMOVE = JobAction(
     selected=_("Delete the selected jobs"),
     title=_("Delete jobs?"),
     effects={
-        Status.PENDING: _("is deleted and never runs"),
-        Status.RUNNING: _("not changed: it runs"),
-        **dict.fromkeys(FINAL, _("is deleted, unless its dedup window is still open")),
+        Status.PENDING: _("will be deleted without running"),
+        Status.RUNNING: _("not changed: running"),
+        **dict.fromkeys(
+            FINAL, _("will be deleted, unless its dedup window is still open")
+        ),
     },
     answers={
         "removed": ngettext_lazy(
-            "%(count)d job is deleted.", "%(count)d jobs are deleted.", "count"
+            "%(count)d job was deleted.", "%(count)d jobs were deleted.", "count"
         ),
         "running": ngettext_lazy(
-            "%(count)d job was not deleted, since it runs: %(jobs)s.",
-            "%(count)d jobs were not deleted, since they run: %(jobs)s.",
+            "%(count)d job was not deleted, since it is running: %(jobs)s.",
+            "%(count)d jobs were not deleted, since they are running: %(jobs)s.",
             "count",
         ),
         "in_window": ngettext_lazy(
@@ -296,10 +301,10 @@ REMOVE = JobAction(
         ),
         **_OTHERS,
         "busy": ngettext_lazy(
-            "%(count)d job was not deleted, since it is locked, or followers or rows of "
-            "other models need it; try again: %(jobs)s.",
-            "%(count)d jobs were not deleted, since they are locked, or followers or rows "
-            "of other models need them; try again: %(jobs)s.",
+            "%(count)d job was not deleted, since it is locked, or is still referenced by "
+            "followers or other models; try again: %(jobs)s.",
+            "%(count)d jobs were not deleted, since they are locked, or are still referenced by "
+            "followers or other models; try again: %(jobs)s.",
             "count",
         ),
     },

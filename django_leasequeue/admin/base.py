@@ -132,7 +132,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             len(changes.result_list)
         except (DatabaseError, OverflowError) as error:
             logger.exception(
-                "The list of %s can't be read.", self.opts.verbose_name_plural
+                "Could not load the list of %s.", self.opts.verbose_name_plural
             )
             raise IncorrectLookupParameters from error
         return changes

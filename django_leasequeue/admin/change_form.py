@@ -118,7 +118,7 @@ class ChangeForm(forms.Form):
         """Refuse what the jobs can't be, with the messages of a dispatch."""
         if not self.errors:
             if not self.wanted:
-                raise ValidationError(_("Say what is to be changed."))
+                raise ValidationError(_("Enter at least one value to change."))
             if (why := refusal(self._jobs, self._ids, **self.wanted)) is not None:
                 raise ValidationError(why)
         return self.cleaned_data

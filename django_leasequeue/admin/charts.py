@@ -172,7 +172,7 @@ def _gaps(bars: list[Bar]) -> Iterator[tuple[int, int]]:
 def _summary(bars: list[Bar], show: Callable[[str, int], str] | None = None) -> str:
     """Return the sums in a sentence. `show`: makes HTML of how many jobs ended in one way."""
     if not any(bar.counted for bar in bars):
-        return _("Nothing is counted yet. Workers count jobs once a minute.")
+        return _("No data yet. Workers count jobs once a minute.")
     sums = {name: sum(getattr(bar, name) for bar in bars) for name in _ENDINGS}
     ended = _("%(succeeded)s succeeded, %(failed)s failed, %(cancelled)s cancelled.")
     if show is None:
@@ -192,7 +192,7 @@ def _arrived(bars: list[Bar]) -> str:
 
 def _told(bar: Bar) -> str:
     if not bar.counted:
-        return _("not counted")
+        return _("no data")
     words = {"succeeded": number(bar.succeeded), "failed": number(bar.failed)}
     return _arrived([bar]) + _("%(succeeded)s succeeded, %(failed)s failed") % words
 

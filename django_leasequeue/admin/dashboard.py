@@ -99,7 +99,7 @@ class DashboardAdmin(ReadOnlyAdmin):
             context |= rows_of(found, now, links) | _tasks(*task_times(using), links)
             context["may_pause"] = may(request, "leasequeue.pause_queue")
         except Error:
-            logger.exception("The dashboard can't be read.")
+            logger.exception("Could not load the dashboard.")
             status = HTTPStatus.SERVICE_UNAVAILABLE
         name = "dashboard_region" if is_region else "dashboard"
         template = f"admin/leasequeue/{name}.html"
@@ -110,8 +110,8 @@ class DashboardAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         pause = partial(Queue.objects.pause, reason=request.POST.get("reason", ""))
         verbs: dict[str, tuple[Callable[..., bool], str, str]] = {
-            "pause": (pause, "Paused.", _("“%(name)s” is paused.")),
-            "resume": (Queue.objects.resume, "Resumed.", _("“%(name)s” is resumed.")),
+            "pause": (pause, "Paused.", _("“%(name)s” was paused.")),
+            "resume": (Queue.objects.resume, "Resumed.", _("“%(name)s” was resumed.")),
         }
         name = request.POST.get("queue", "")
         try:
@@ -150,11 +150,11 @@ MOST_TASKS = 30
 # Jobs that are shown of one worker.
 MOST_JOBS = 5
 HOUR = Kind(
-    "hour", gettext_lazy("The last hour by minutes"), lambda at: at.minute % 15 == 0
+    "hour", gettext_lazy("Last hour, per minute"), lambda at: at.minute % 15 == 0
 )
 DAY = Kind(
     "day",
-    gettext_lazy("The last day by quarters of an hour"),
+    gettext_lazy("Last day, per 15 minutes"),
     lambda at: at.minute == 0 and at.hour % 4 == 0,
 )
 

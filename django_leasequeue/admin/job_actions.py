@@ -277,7 +277,7 @@ class ActingAdmin(ReadOnlyAdmin):
         ).most_common()
         order = [*(value for value in Status.values if value in numbers)]
         order += sorted(numbers.keys() - set(order))
-        unknown = _("not changed: a status that only a newer release knows")
+        unknown = _("not changed: its status is from a newer release")
         context = {
             **self.admin_site.each_context(request),
             "title": verb.title,

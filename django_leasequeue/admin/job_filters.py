@@ -153,7 +153,7 @@ class EndedFilter(admin.SimpleListFilter):
 class EndedSinceFilter(EndedFilter):
     """Jobs that ended at an instant or later."""
 
-    title = _("ended since")
+    title = _("finished since")
     parameter_name = "ended_since"
     lookup = "finished_at__gte"
 
@@ -172,7 +172,7 @@ class EndedSinceFilter(EndedFilter):
 class EndedUntilFilter(EndedFilter):
     """Jobs that ended before an instant."""
 
-    title = _("ended before")
+    title = _("finished before")
     parameter_name = "ended_until"
     lookup = "finished_at__lt"
 

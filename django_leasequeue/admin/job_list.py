@@ -210,21 +210,25 @@ class JobList(NarrowList):
         """How far it has looked, if that is not all."""
         found = []
         if self.is_cut and self.where.oldest_first:
-            text = _("There are more; the oldest %(count)d are listed.")
+            text = _("Only the oldest %(count)d jobs are listed.")
             found.append(text % {"count": self.result_count})
         elif self.is_cut:
-            text = _("There are more; the newest %(count)d are listed.")
+            text = _("Only the newest %(count)d jobs are listed.")
             found.append(text % {"count": self.result_count})
         if self.reach is not None and self.reach.last is not None and not self.is_cut:
             looked = {"count": f"{self.reach.looked:,}", "last": self.reach.last}
             if self.where.oldest_first:
-                text = _("Looked through %(count)s jobs, up to job %(last)d.")
+                text = _("Searched %(count)s jobs, up to job %(last)d.")
             else:
-                text = _("Looked through %(count)s jobs, down to job %(last)d.")
+                text = _("Searched %(count)s jobs, down to job %(last)d.")
             found.append(text % looked)
             found.append(_("More jobs may match."))
         if self.skips_arguments:
-            found.append(_("Arguments were not searched: you may not see them."))
+            found.append(
+                _(
+                    "Arguments were not searched: you don't have permission to view them."
+                )
+            )
         return found
 
     @property

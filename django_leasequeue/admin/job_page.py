@@ -63,10 +63,10 @@ COLUMNS = ("dispatched_by", "group", "schedule", "concurrency_key")
 # The value of "at", "started_at" or "run_at" in the JSON of an event.
 _STORED_TIME = re.compile(r'(?<=["_]at":")[-\d]+T[-+:.\d]+(?=")')
 _WAITING_FOR = {
-    Obstacle.SLOT: gettext_lazy("waits for a slot, due for %(span)s"),
-    Obstacle.LIMIT: gettext_lazy("waits for a limit, due for %(span)s"),
-    Obstacle.GROUP: gettext_lazy("waits for a group, due for %(span)s"),
-    Obstacle.PREDECESSORS: gettext_lazy("waits for other jobs, due for %(span)s"),
+    Obstacle.SLOT: gettext_lazy("waiting for a slot, due for %(span)s"),
+    Obstacle.LIMIT: gettext_lazy("waiting for a limit, due for %(span)s"),
+    Obstacle.GROUP: gettext_lazy("waiting for a group, due for %(span)s"),
+    Obstacle.PREDECESSORS: gettext_lazy("waiting for other jobs, due for %(span)s"),
     Obstacle.UNKNOWN: gettext_lazy("blocked, due for %(span)s"),
 }
 
@@ -161,12 +161,12 @@ def timing(job: JobRow) -> Any:
         return _waiting(job, now)
     began = job.last_attempted_at
     if job.status == Status.RUNNING and began is not None:
-        text = _("has run for %(span)s") % {"span": _between(began, now)}
+        text = _("running for %(span)s") % {"span": _between(began, now)}
         return _time_span(began, text, _("since %(at)s") % {"at": local_time(began)})
     ended = job.finished_at
     if ended is None:
         return EMPTY
-    title = _("ended %(at)s") % {"at": local_time(ended)}
+    title = _("finished %(at)s") % {"at": local_time(ended)}
     took = run_time(job)
     if took is None:
         return _time_span(ended, _("never ran"), title)
@@ -184,7 +184,7 @@ def _waiting(job: JobRow, now: datetime) -> Any:
     elif obstacles:
         text = _WAITING_FOR[obstacles[0]] % {"span": _between(due, now)}
     else:
-        text = _("has waited for %(span)s") % {"span": _between(ready_since(job), now)}
+        text = _("waiting for %(span)s") % {"span": _between(ready_since(job), now)}
     return _time_span(due, text, title)
 
 

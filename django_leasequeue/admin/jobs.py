@@ -330,7 +330,7 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
         """Who holds the job's dedup id, until when and how."""
         return holder(job, self.admin_site.name)
 
-    @admin.display(description=_("waits for the group"))
+    @admin.display(description=_("waiting for the group"))
     def awaited_group(self, job: JobRow) -> str:
         """The group that has to be done before the job starts."""
         return job.after_group or display.EMPTY

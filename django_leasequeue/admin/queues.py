@@ -287,13 +287,15 @@ class QueueAdmin(ReadOnlyAdmin):
         by = request.user.get_username()
         if Queue.objects.pause(obj.name, by=by, reason=obj.reason):
             self.log_change(request, obj, "Paused.")
-            text = _("The queue “%(name)s” is paused.")
+            text = _("The queue “%(name)s” was paused.")
             self.message_user(request, text % {"name": obj.name}, messages.SUCCESS)
         else:
-            text = _("The queue “%(name)s” was paused already.")
+            text = _("The queue “%(name)s” was already paused.")
             self.message_user(request, text % {"name": obj.name}, messages.WARNING)
         if _may_be_misspelt(obj.name):
-            text = _("No task, no setting and no job names “%(name)s”. Misspelt?")
+            text = _(
+                "No task, setting or job uses the queue “%(name)s”. Check the spelling."
+            )
             self.message_user(request, text % {"name": obj.name}, messages.WARNING)
 
     def log_addition(self, request: HttpRequest, obj: Queue, message: Any) -> Any:

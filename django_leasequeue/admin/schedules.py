@@ -110,7 +110,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             ("problem", *_times("problem_at")),
         ),
         group(gettext_lazy("Next ticks"), "next_firings"),
-        group(gettext_lazy("Last jobs"), "last_jobs"),
+        group(gettext_lazy("Recent jobs"), "last_jobs"),
     )
 
     # --- Who may
@@ -247,7 +247,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         }
         return render_to_string("admin/leasequeue/firings.html", context)
 
-    @admin.display(description=gettext_lazy("last jobs"))
+    @admin.display(description=gettext_lazy("recent jobs"))
     def last_jobs(self, schedule: Schedule) -> str:
         """A table of the last jobs, each a link."""
         site = self.admin_site.name
@@ -262,9 +262,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             {
                 "id": str(job.pk),
                 "url": reverse(f"{site}:leasequeue_job_change", args=[job.pk]),
-                "tick": _("by hand")
-                if job.tick is None
-                else clock.local_time(job.tick),
+                "tick": _("manual") if job.tick is None else clock.local_time(job.tick),
                 "status": display.badge(job.status),
             }
             for job in found
@@ -291,7 +289,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
     ) -> HttpResponse:
         """Show the new schedule, with its next ticks."""
         text = gettext_lazy(
-            "The schedule “%(name)s” is stored; its next ticks are below."
+            "The schedule “%(name)s” was saved; its next ticks are listed below."
         )
         self.message_user(request, text % {"name": obj.name}, messages.SUCCESS)
         site = self.admin_site.name
@@ -345,7 +343,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
                 self._say(request, schedule, message_of(error), messages.ERROR)
                 continue
             if outcome == "added":
-                text = gettext_lazy("Job %(job)s is dispatched.") % {"job": job.pk}
+                text = gettext_lazy("Job %(job)s was dispatched.") % {"job": job.pk}
                 self._say(request, schedule, text, messages.SUCCESS)
                 self.log_change(request, schedule, f"Run now: job {job.pk}.")
             else:

@@ -24,7 +24,11 @@ from django_leasequeue.states import Status
 # Running jobs that a worker's page lists.
 MOST_JOBS = 100
 QUEUES = display.column(Worker, "queues", display.names)
-STATES = {"live": _("live"), "stalled": _("stalled"), "silent": _("dead or cut off")}
+STATES = {
+    "live": _("live"),
+    "stalled": _("stalled"),
+    "silent": _("dead or unreachable"),
+}
 
 
 class StateFilter(admin.SimpleListFilter):
@@ -84,7 +88,7 @@ class WorkerAdmin(ReadOnlyAdmin):
             ),
         ),
         group(
-            _("What it runs"),
+            _("Queues and tasks"),
             *display.columns(
                 Worker, display.pretty, "queues", "exclude", "tasks", "versions"
             ),

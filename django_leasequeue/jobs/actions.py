@@ -91,7 +91,7 @@ class Action(NamedTuple):
         return TRANSITIONS[self.method][0]
 
 
-_LOCKED = "somebody has them locked, or their dedup id; try again"
+_LOCKED = "another transaction has locked them or their dedup id; try again"
 _OTHERS = {
     "busy": Told(_LOCKED, key="locked"),
     "gone": Told("they do not exist or do not match the filters"),
@@ -103,7 +103,7 @@ CANCEL = Action(
     {
         "cancelled": Told("Cancelled", "Cancelled."),
         "requested": Told("Running, and asked to stop", "Asked to stop."),
-        "unchanged": Told("they had ended", key="ended"),
+        "unchanged": Told("they had already finished", key="ended"),
         **_OTHERS,
     },
 )
@@ -111,12 +111,14 @@ RETRY = Action(
     gettext_noop("Run again"),
     "retry",
     {
-        "retried": Told("To run again", "To run again."),
-        "conflicts": Told("another job has their dedup id by now, or a predecessor's"),
-        "unfinished": Told("they wait or run"),
+        "retried": Told("Requeued", "Requeued."),
+        "conflicts": Told(
+            "another job now holds their dedup id or that of a predecessor"
+        ),
+        "unfinished": Told("they are pending or running"),
         **_OTHERS,
         "busy": Told(
-            "somebody has them locked, or their dedup id or a predecessor; try again",
+            "another transaction has locked them, their dedup id or a predecessor; try again",
             key="locked",
         ),
     },
@@ -125,9 +127,9 @@ RUN_NOW = Action(
     gettext_noop("Run now"),
     "run_now",
     {
-        "made_due": Told("Due now", "Made due."),
+        "made_due": Told("Due now", "Rescheduled to run immediately."),
         "unchanged": Told("they were already due"),
-        "not_waiting": Told("they run or have ended"),
+        "not_waiting": Told("they are running or finished"),
         **_OTHERS,
     },
 )
@@ -137,8 +139,8 @@ CHANGE = Action(
     {
         "changed": Told("Changed", "Changed."),
         "unchanged": Told("they already had these values"),
-        "conflicts": Told("another job has their dedup id there"),
-        "not_waiting": Told("they run or have ended"),
+        "conflicts": Told("another job holds their dedup id in the new queue"),
+        "not_waiting": Told("they are running or finished"),
         **_OTHERS,
     },
 )
@@ -148,9 +150,9 @@ RELEASE = Action(
     "force_release",
     {
         "released": Told(
-            "Taken from their workers, to run again", "Taken from its worker."
+            "Released from their workers and requeued", "Released from its worker."
         ),
-        "cancelled": Told("Cancelled", "Taken from its worker and cancelled."),
+        "cancelled": Told("Cancelled", "Released from its worker and cancelled."),
         "not_running": Told("they were not running"),
         **_OTHERS,
     },
@@ -160,11 +162,11 @@ DELETE = Action(
     "remove",
     {
         "removed": Told("Deleted", "Deleted."),
-        "running": Told("they run"),
+        "running": Told("they are running"),
         "in_window": Told("their dedup windows are open"),
         **_OTHERS,
         "busy": Told(
-            "they are locked, or followers or rows of other models need them; try again",
+            "they are locked, or are still referenced by followers or other models; try again",
             key="kept",
         ),
     },

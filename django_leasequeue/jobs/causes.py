@@ -167,7 +167,7 @@ def causes_of_ended(view: JobView) -> list[Cause]:
     words = {"at": local_time(job.finished_at)}
     match job.status:
         case Status.SUCCEEDED:
-            sentence = _("It has succeeded, at %(at)s.")
+            sentence = _("It succeeded at %(at)s.")
             return [Cause(Kind.SUCCEEDED, sentence % words, data)]
         case Status.FAILED:
             return [_failed(job, data, words)]
@@ -177,10 +177,10 @@ def causes_of_ended(view: JobView) -> list[Cause]:
         return [Cause(Kind.CANCELLED, cancelled_after(failure), data | failure)]
     if reason is not None:
         data["reason"] = reason
-        sentence = _("Its own task cancelled it, at %(at)s.")
+        sentence = _("Its own task cancelled it at %(at)s.")
         if reason:
             words["reason"] = first_line(reason)
-            sentence = _("Its own task cancelled it, at %(at)s: %(reason)s")
+            sentence = _("Its own task cancelled it at %(at)s: %(reason)s")
     elif job.expires_at and row_updates.ended_by_expiry(job.events):
         data |= {"reason": row_updates.EXPIRED, "expires_at": job.expires_at}
         words["at"] = local_time(job.expires_at)
@@ -223,7 +223,7 @@ def _failed(job: Job, data: dict[str, Any], words: dict[str, Any]) -> Cause:
     facts = {**data, "attempts": job.attempts, "max_attempts": job.max_attempts}
     facts |= {"exception_class": error["exception_class"], "message": error["message"]}
     sentence = _(
-        "It has failed for good, at %(at)s, after %(attempts)s of %(max)s attempts: %(error)s"
+        "It failed permanently at %(at)s, after %(attempts)s of %(max)s attempts: %(error)s"
     )
     words |= {"attempts": job.attempts, "max": job.max_attempts}
     return Cause(Kind.FAILED, sentence % {**words, "error": in_short(error)}, facts)
@@ -244,7 +244,7 @@ def in_short(error: dict[str, Any]) -> str:
     """Return an error's class and the first line of its message."""
     name = error["exception_class"].rpartition(".")[2]
     first = first_line(error["message"])
-    return ": ".join(filter(None, (name, first))) or _("its error was not kept.")
+    return ": ".join(filter(None, (name, first))) or _("no error was recorded.")
 
 
 def first_line(text: str) -> str:
@@ -273,12 +273,13 @@ def causes_of_running(view: JobView) -> list[Cause]:
     words = {"worker": job.worker, "until": local_time(job.processing_until)}
     if job.processing_until > view.now:
         held = _(
-            "%(worker)s runs it and keeps renewing its lease, which now lasts until %(until)s."
+            "%(worker)s is running it and keeps renewing its lease, which now lasts until "
+            "%(until)s."
         )
         if not is_live:
             held = _(
-                "%(worker)s has it on a lease until %(until)s, but has not been seen for a "
-                "minute. Unless it renews the lease, another worker runs the job after that."
+                "%(worker)s holds its lease until %(until)s, but has not been seen for a minute. "
+                "Unless it renews the lease, another worker will run the job."
             )
         return [
             Cause(Kind.RUNNING, held % words, data),
@@ -287,8 +288,8 @@ def causes_of_running(view: JobView) -> list[Cause]:
             *_time_limit(job),
         ]
     past = _(
-        "The lease of %(worker)s ended at %(until)s without a renewal. The next worker that looks "
-        "for jobs recovers this one."
+        "The lease of %(worker)s expired at %(until)s without a renewal. The next worker to poll "
+        "will recover the job."
     )
     return [
         Cause(Kind.LEASE_PAST, past % words, data),
@@ -314,8 +315,8 @@ def _superseded(job: Job) -> list[Cause]:
     if job.superseded_by is None:
         return []
     sentence = _(
-        "Job %(job)s has superseded it. This run goes on, but if the job would return to the "
-        "queue, it is cancelled instead of retried."
+        "Job %(job)s has superseded it. The current run continues, but the job will be cancelled "
+        "instead of being retried or requeued."
     )
     data = {"job": job.superseded_by}
     return [Cause(Kind.SUPERSEDED, sentence % data, data)]
@@ -327,7 +328,7 @@ def _cancel_requested(view: JobView) -> list[Cause]:
         return []
     sentence = _(
         "A cancel was requested at %(at)s. The job stops when its task calls context.check(). "
-        "Otherwise it runs to its end, and is cancelled unless it succeeds."
+        "Otherwise it runs to completion, and is cancelled unless it succeeds."
     )
     return [Cause(Kind.CANCEL_REQUESTED, sentence % {"at": local_time(at)}, {"at": at})]
 
@@ -340,8 +341,8 @@ def causes_of_no_worker(view: JobView) -> list[Cause]:
     found = []
     if not db.takes_writes(view.rows.db):
         sentence = _(
-            "The database takes no writes now (it is read-only, as in maintenance or after a "
-            "failover), so no worker can take a job."
+            "The database is read-only (for example during maintenance or after a failover), so "
+            "no worker can claim a job."
         )
         found.append(Cause(Kind.READ_ONLY, sentence, {"database": view.rows.db}))
     if view.workers:
@@ -357,15 +358,15 @@ def _no_worker(view: JobView) -> Cause:
     data = {"queue": queue, "workers": count}
     if not count:
         sentence = _(
-            "No worker is alive: none was seen in the last minute. manage.py runjobs starts "
-            "one."
+            "No worker is alive: none was seen in the last minute. Start one with manage.py "
+            "runjobs."
         )
         return Cause(Kind.NO_WORKER, sentence, data)
     sentence = ngettext(
-        "No live worker takes its queue “%(queue)s”; %(workers)d takes others. manage.py "
-        "runjobs takes every queue, unless --queues or --exclude say otherwise.",
-        "No live worker takes its queue “%(queue)s”; %(workers)d take others. manage.py "
-        "runjobs takes every queue, unless --queues or --exclude say otherwise.",
+        "No live worker serves its queue “%(queue)s”; %(workers)d serves other queues. manage.py "
+        "runjobs serves every queue, unless restricted by --queues or --exclude.",
+        "No live worker serves its queue “%(queue)s”; %(workers)d serve other queues. manage.py "
+        "runjobs serves every queue, unless restricted by --queues or --exclude.",
         count,
     )
     return Cause(Kind.QUEUE_NOT_TAKEN, sentence % data, data)
@@ -380,10 +381,10 @@ def _task_missing(view: JobView) -> list[Cause]:
     if any(has(worker.tasks, [_main_name(task)]) for worker in workers):
         return []
     sentence = ngettext(
-        "The %(workers)d live worker that takes its queue has no task “%(task)s”: it runs "
-        "older or other code.",
-        "The %(workers)d live workers that take its queue have no task “%(task)s”: they run "
-        "older or other code.",
+        "The %(workers)d live worker that serves its queue has no task “%(task)s”: it runs older "
+        "or different code.",
+        "The %(workers)d live workers that serve its queue have no task “%(task)s”: they run "
+        "older or different code.",
         len(workers),
     )
     data = {"task": task, "workers": len(workers)}

@@ -162,8 +162,8 @@ def unknown_queues(names: Iterable[str], jobs: QuerySet[Job]) -> list[str]:
 def unknown_queue_message(name: str) -> str:
     """Return the warning for a queue that is unknown."""
     return (
-        f"No task, no setting and no job names the queue {name!r}. Misspelt? The tasks' own "
-        f"queues are {tasks_own()}."
+        f"No task, setting or job uses the queue {name!r}. Check the spelling. The tasks declare "
+        f"these queues: {tasks_own()}."
     )
 
 

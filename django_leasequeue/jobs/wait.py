@@ -173,6 +173,6 @@ def _failure(job: Job) -> JobFailed:
     return JobFailed(
         job.pk,
         last.get("exception_class", ""),
-        last.get("message", "its error was not kept"),
+        last.get("message", "no error was recorded"),
         last.get("traceback", ""),
     )

@@ -94,7 +94,7 @@ def _causes_by_status(view: JobView) -> list[Cause]:
 
 def _gone(rows: QuerySet[Job], pk: Any) -> Cause:
     sentence = _(
-        "There is no job %(job)s in database “%(database)s”: it has ended and was removed "
+        "There is no job %(job)s in database “%(database)s”: it finished and was removed "
         "(RETENTION), or its dispatch was rolled back or is not committed yet."
     )
     data = {"job": pk, "database": rows.db}
@@ -217,7 +217,7 @@ def _later(view: JobView) -> Cause:
     data |= {"attempts": job.attempts, "max_attempts": job.max_attempts}
     words |= {"attempts": job.attempts, "max": job.max_attempts}
     sentence = _(
-        "Its attempt %(attempts)s of %(max)s failed; it is retried at %(at)s, in %(in)s. "
+        "Attempt %(attempts)s of %(max)s failed; it will be retried at %(at)s, in %(in)s. "
         "%(error)s"
     )
     return Cause(Kind.RETRY_LATER, sentence % words, data)
@@ -250,9 +250,9 @@ def _paused(view: JobView) -> Cause:
     at, by, reason = pause["paused_at"], pause["paused_by"], pause["reason"]
     data = {"queue": view.job.queue, "at": at, "by": by, "reason": reason}
     words = {"queue": view.job.queue, "at": local_time(at), "by": by, "why": reason}
-    sentence = _("Its queue “%(queue)s” is paused since %(at)s.")
+    sentence = _("Its queue “%(queue)s” has been paused since %(at)s.")
     if by:
-        sentence = _("Its queue “%(queue)s” is paused since %(at)s, by %(by)s.")
+        sentence = _("Its queue “%(queue)s” has been paused since %(at)s, by %(by)s.")
     text = sentence % words
     if reason:
         text += " " + _("Reason: %(why)s") % words
@@ -273,9 +273,9 @@ def _no_slot(key: str, limit: int, jobs: list[int]) -> Cause:
         )
     else:
         sentence = ngettext(
-            "It waits for its turn: its concurrency key “%(key)s” allows %(count)d job at a time. "
-            "Ids of the running jobs: %(jobs)s.",
-            "It waits for its turn: its concurrency key “%(key)s” allows %(count)d jobs at a "
+            "It is waiting for a slot: its concurrency key “%(key)s” allows %(count)d job at a "
+            "time. Ids of the running jobs: %(jobs)s.",
+            "It is waiting for a slot: its concurrency key “%(key)s” allows %(count)d jobs at a "
             "time. Ids of the running jobs: %(jobs)s.",
             limit,
         )
@@ -289,7 +289,7 @@ def _awaits_limits(view: JobView) -> list[Cause]:
     if Obstacle.NOT_DUE in view.obstacles:
         return []
     sentence = _(
-        "Its limits allow a start now. It waits for a worker, or for jobs before it in line."
+        "Its limits allow a start now. It is waiting for a worker, or for jobs ahead of it."
     )
     reached = _reached_limits(view, read_limits(view.job.limits))
     return reached or [Cause(Kind.IN_LINE, sentence)]
@@ -300,10 +300,10 @@ def _reached_limits(view: JobView, limits: list[Limit]) -> list[Cause]:
     found = []
     for rate, opens in lines.used_up_rates(view.rows, limits).items():
         sentence = ngettext(
-            "It waits for its rate limit “%(key)s”: at most %(limit)d job starts in %(per)s s. "
-            "The next start is allowed at %(at)s.",
-            "It waits for its rate limit “%(key)s”: at most %(limit)d jobs start in %(per)s s. "
-            "The next start is allowed at %(at)s.",
+            "It is waiting for its rate limit “%(key)s”: at most %(limit)d job starts in %(per)s "
+            "s. The next start is allowed at %(at)s.",
+            "It is waiting for its rate limit “%(key)s”: at most %(limit)d jobs start in %(per)s "
+            "s. The next start is allowed at %(at)s.",
             rate.limit,
         )
         data = {**rate._asdict(), "at": opens}
@@ -326,7 +326,8 @@ def _awaits_group(view: JobView) -> Cause:
     if count > MOST_COUNTED:
         data["more"] = True
         sentence = _(
-            "It waits for the group “%(group)s”, of which more than %(left)d jobs wait or run."
+            "It is waiting for the group “%(group)s”, which has more than %(left)d unfinished "
+            "jobs."
         )
     elif not count:
         sentence = _(
@@ -335,8 +336,8 @@ def _awaits_group(view: JobView) -> Cause:
         )
     else:
         sentence = ngettext(
-            "It waits for the group “%(group)s”, of which %(left)d job waits or runs.",
-            "It waits for the group “%(group)s”, of which %(left)d jobs wait or run.",
+            "It is waiting for the group “%(group)s”, which has %(left)d unfinished job.",
+            "It is waiting for the group “%(group)s”, which has %(left)d unfinished jobs.",
             count,
         )
     return Cause(Kind.AWAITS_GROUP, sentence % data, data)
@@ -365,13 +366,13 @@ def _awaits_jobs(view: JobView) -> Cause:
         )
     elif found.left:
         sentence = ngettext(
-            "It follows %(left)d job that has not ended yet: job %(job)s.",
-            "It follows %(left)d jobs that have not ended yet, the oldest being job %(job)s.",
+            "It follows %(left)d job that has not finished yet: job %(job)s.",
+            "It follows %(left)d jobs that have not finished yet, the oldest being job %(job)s.",
             found.left,
         )
     else:
         sentence = _(
-            "The jobs that it follows have ended. The next worker to check will unblock it."
+            "The jobs that it follows have finished. The next worker to check will unblock it."
         )
     return Cause(Kind.AWAITS_JOBS, sentence % data, data)
 
@@ -380,10 +381,10 @@ def _solo(job: Job) -> list[Cause]:
     if not job.suspect:
         return []
     sentence = ngettext(
-        "%(count)d worker was lost while it ran, so it must run alone. It waits for a process of "
-        "its own.",
-        "%(count)d workers were lost while it ran, so it must run alone. It waits for a process "
-        "of its own.",
+        "%(count)d worker was lost while it ran, so it must run alone. It is waiting for a "
+        "process of its own.",
+        "%(count)d workers were lost while it ran, so it must run alone. It is waiting for a "
+        "process of its own.",
         job.recoveries,
     )
     data = {"recoveries": job.recoveries}
@@ -401,12 +402,12 @@ def _position_in_queue(view: JobView) -> Cause:
     }
     words = {"count": min(count, MOST_AHEAD), "workers": len(workers)}
     if count > MOST_AHEAD:
-        sentence = _("It waits behind more than %(count)d jobs of its queue.")
+        sentence = _("It is waiting behind more than %(count)d jobs of its queue.")
         return Cause(Kind.BEHIND, sentence % words, data)
     if count:
         sentence = ngettext(
-            "It waits behind %(count)d job of its queue.",
-            "It waits behind %(count)d jobs of its queue.",
+            "It is waiting behind %(count)d job of its queue.",
+            "It is waiting behind %(count)d jobs of its queue.",
             count,
         )
         return Cause(Kind.BEHIND, sentence % words, data)

@@ -60,18 +60,28 @@ class Option(NamedTuple):
 
 
 _TO_BE = {
-    "priority": Option("--priority", int, "N", "From -100 to 100, larger first."),
-    "queue": Option("--to-queue", str, "NAME", "Move them to this queue."),
+    "priority": Option(
+        "--priority",
+        int,
+        "N",
+        "New priority, from -100 to 100. Higher values run first.",
+    ),
+    "queue": Option("--to-queue", str, "NAME", "Move the jobs to this queue."),
     "delay": Option(
         "--delay",
         str,
         "SPAN",
-        "Make them due after this delay, in seconds or as 15m; 0 means now.",
+        "Make the jobs due after this delay, in seconds or as 15m; 0 means now.",
     ),
     "run_at": Option(
-        "--run-at", an_instant, "TIME", "Due then, such as 2049-07-01T08:00."
+        "--run-at",
+        an_instant,
+        "TIME",
+        "Make the jobs due at this time, such as 2049-07-01T08:00.",
     ),
-    "max_attempts": Option("--max-attempts", int, "N", "Runs in all."),
+    "max_attempts": Option(
+        "--max-attempts", int, "N", "Maximum number of attempts, including the first."
+    ),
     "args": Option(
         "--args",
         a_json,
@@ -192,16 +202,17 @@ def _found(console: Console, jobs: QuerySet[Job]) -> dict[int, Any]:
     arguments = console.arguments
     if not arguments["ids"] and not is_filtered(console):
         raise wrong(
-            "Name jobs by their ids, or choose them by --queue, --task, --status, --state, "
-            "--group, --older-than, --since or --until."
+            "Specify job ids, or select jobs with --queue, --task, --status, --state, --group, "
+            "--older-than, --since or --until."
         )
     limit = arguments["limit"]
     if limit > MOST:
         raise wrong(
-            f"One call changes at most {MOST:,} jobs: lower --limit, and repeat the call."
+            f"At most {MOST:,} jobs can be changed at a time. Lower --limit and repeat the "
+            "command."
         )
     if len(set(arguments["ids"])) > limit:
-        raise wrong(f"More ids are named than --limit allows ({limit:,}): name fewer.")
+        raise wrong(f"More ids were given than --limit allows ({limit:,}).")
     if arguments["ids"]:
         # No job has another, which some drivers can't even ask for.
         ids = [pk for pk in arguments["ids"] if 0 < pk <= BigIntegerField.MAX_BIGINT]
@@ -212,8 +223,8 @@ def _found(console: Console, jobs: QuerySet[Job]) -> dict[int, Any]:
     if len(found) > limit:
         found.pop()
         console.warnings.text(
-            f"More match; these are the newest {arguments['limit']} (--limit). Call it again for "
-            "the rest."
+            f"More jobs match; only the newest {arguments['limit']} are included (--limit). "
+            "Repeat the command for the rest."
         )
     return {job.pk: job for job in found}
 

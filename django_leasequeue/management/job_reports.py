@@ -111,7 +111,7 @@ def list_jobs(console: Console) -> str | None:
     limit = console.arguments["limit"]
     found = _listed(console, limit + 1)
     jobs = found[:limit]
-    more = f"There are more; the newest {limit} are listed (--limit)."
+    more = f"Only the newest {limit} jobs are listed (--limit)."
     if console.wants_json:
         console.json([_as_json(job) for job in jobs])
         if len(found) > limit:
@@ -256,7 +256,7 @@ def show_group(console: Console) -> str | None:
         followers = [dict(zip(titles, row, strict=True)) for row in group.followers]
         console.json({**group._asdict(), "followers": followers})
         return None
-    console.screen.text(f"Jobs that have ended: {group.ended} of {group.total}.")
+    console.screen.text(f"Finished jobs: {group.ended} of {group.total}.")
     console.screen.facts((name, str(count)) for name, count in group.counts.items())
     if group.followers:
         console.screen.gap()
@@ -347,7 +347,7 @@ def show_job(console: Console) -> str | None:
         )
     console.screen.gap()
     console.screen.text("Timeline:")
-    console.screen.table(("at", "what"), map(_line, events), {"what"})
+    console.screen.table(("at", "event"), map(_line, events), {"event"})
     _print_errors(console, columns["errors"])
     return None
 
@@ -483,11 +483,11 @@ def show_stats(console: Console) -> str | None:
         console.screen.records(titles, [*map(_queue_cells, found.queues)])
         if found.more_queues:
             console.screen.text(
-                f"These are the first by name, of {len(found.queues) + found.more_queues:,}. "
-                "--limit or --queue shows others."
+                f"Showing {len(found.queues):,} of {len(found.queues) + found.more_queues:,} "
+                "queues, sorted by name. Use --limit or --queue to see others."
             )
     else:
-        console.screen.text("No job waits or runs.")
+        console.screen.text("There are no pending or running jobs.")
     console.screen.gap()
     live = sum(worker.is_live for worker in found.workers)
     stalled = sum(worker.state == "stalled" for worker in found.workers)
@@ -517,7 +517,9 @@ def _period(console: Console) -> tuple[datetime, datetime]:
     try:
         since = since or until - timedelta(seconds=asked["window"])
     except OverflowError:
-        raise wrong("--window reaches back before the year 1.") from None
+        raise wrong(
+            "--window is too large: it would start before the year 1."
+        ) from None
     if since > until:
         raise wrong("--since must be before --until, and not in the future.")
     return since, until
@@ -571,7 +573,7 @@ def list_workers(console: Console) -> str | None:
         console.json([{**one.as_dict(), "running": runs[one.name]} for one in found])
         return None
     if not found:
-        console.screen.text("There is no worker.")
+        console.screen.text("There are no workers.")
         return None
     titles = (
         "worker",
@@ -589,7 +591,7 @@ def list_workers(console: Console) -> str | None:
         return None
     for name, state, seen, count, queues, excluded, version, up in rows:
         console.screen.text(name)
-        console.screen.text(f"  {state}, seen {seen}, runs {plural(count, 'job')}")
+        console.screen.text(f"  {state}, seen {seen}, running {plural(count, 'job')}")
         console.screen.text(f"  queues {queues}; excluded {excluded or '-'}")
         console.screen.text(f"  version {version or '-'}, up {up}")
     return None

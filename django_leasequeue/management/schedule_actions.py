@@ -129,7 +129,9 @@ def run(console: Console) -> str | None:
     flags = _flags(console)
     rows = Schedule.objects.using(console.database)
     if name is None and action != "list":
-        raise CommandError(f"Say which: jobs schedules {action} NAME.", returncode=2)
+        raise CommandError(
+            f"A schedule name is required: jobs schedules {action} NAME.", returncode=2
+        )
     try:
         if action == "put":
             _put(console, rows, str(name), flags)
@@ -162,7 +164,7 @@ def _flags(console: Console) -> dict[str, Any]:
     }
     for name in flags:
         if name not in _OPTIONS[action]:
-            raise CommandError(f"'{action}' takes no --{name}.", returncode=2)
+            raise CommandError(f"'{action}' does not accept --{name}.", returncode=2)
     if "by" in _OPTIONS[action]:
         flags.setdefault("by", system_user())
     return flags
@@ -199,7 +201,7 @@ def _put(
     )
     _tell(
         console,
-        f"Schedule {name!r} is stored.{bounds} Next tick: {coming}.",
+        f"Schedule {name!r} was saved.{bounds} Next tick: {coming}.",
         _as_dict(schedule),
     )
 
@@ -209,9 +211,9 @@ def _change(
 ) -> None:
     name = console.arguments["name"]
     done, needless = {
-        "pause": ("is paused", "was paused already"),
-        "resume": ("is resumed", "was not paused"),
-        "remove": ("is removed", "was removed already"),
+        "pause": ("was paused", "was already paused"),
+        "resume": ("was resumed", "was not paused"),
+        "remove": ("was removed", "was already removed"),
     }[action]
     changed = bool(getattr(rows, action)(**flags))
     sentence = f"Schedule {name!r} {done if changed else needless}."
@@ -223,7 +225,7 @@ def _run_now(
 ) -> str | None:
     dispatches = rows.run_now(**flags)
     if not dispatches:
-        return "The schedule was removed meanwhile."
+        return "The schedule was removed in the meantime."
     [(job, outcome)] = dispatches
     _tell(
         console,
@@ -231,9 +233,7 @@ def _run_now(
         {"job": job.pk, "outcome": outcome.value},
     )
     if outcome == "skipped":
-        return (
-            f"No job was made: job {job.pk} still holds the dedup id {job.dedup_id!r}."
-        )
+        return f"No job was created: job {job.pk} still holds the dedup id {job.dedup_id!r}."
     return None
 
 
@@ -261,8 +261,8 @@ def _list(
         screen.text(
             "No schedule matches."
             if search
-            else "There is no schedule. Workers store those that tasks declare as they start, "
-            "and 'manage.py syncschedules' does at once."
+            else "There are no schedules. Workers store the schedules that tasks declare at "
+            "startup; run 'manage.py syncschedules' to store them now."
         )
         return
     titles = ("schedule", "state", "when", "task", "last tick", "next tick", "jobs")
@@ -282,7 +282,7 @@ def _list(
     _warn(console, found)
     if len(found) == limit and (count := rows.count()) > limit:
         screen.text(
-            f"These are the first {limit:,} of {count:,}: see --search, --limit."
+            f"Showing the first {limit:,} of {count:,}. Use --search or --limit to see others."
         )
 
 

@@ -195,7 +195,7 @@ def database_errors_told(rows: QuerySet[Model]) -> Iterator[None]:
             yield
     except Error as error:
         raise CommandError(
-            f"The database {rows.db!r} refused: {told(error)}"
+            f"Error from the database {rows.db!r}: {told(error)}"
         ) from error
 
 

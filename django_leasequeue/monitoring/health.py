@@ -174,7 +174,7 @@ def _problem(kind: str, sentence: str, data: dict[str, Any], **words: Any) -> Pr
 def _read_only(found: Figures, limits: Limits) -> Iterator[Problem]:
     if not found.takes_writes:
         sentence = _(
-            "The database %(database)r takes no writes, so no job can be claimed."
+            "The database %(database)r is read-only, so no job can be claimed."
         )
         yield _problem("read_only", sentence, {"database": found.database})
 
@@ -225,8 +225,8 @@ def _unattended(found: Figures, limits: Limits) -> Iterator[Problem]:
         is_judged = not limits.queues or queue in limits.queues
         if is_judged and not any(worker.takes(queue) for worker in live):
             sentence = _(
-                "Queue %(queue)r has ready jobs, and no live worker takes it. "
-                "manage.py runjobs starts one."
+                "Queue %(queue)r has ready jobs, but no live worker serves it. Start one with "
+                "manage.py runjobs."
             )
             yield _problem("workers", sentence, {"queue": queue})
 
@@ -317,10 +317,10 @@ def _host(found: Figures, limits: Limits) -> Iterator[Problem]:
 def _stranded(found: Figures, limits: Limits) -> Iterator[Problem]:
     for worker, count in sorted(found.stranded.items()):
         sentence = ngettext(
-            "Worker %(worker)r seems dead and still holds %(count)d job. "
-            "Another worker can take it once its lease has ended.",
-            "Worker %(worker)r seems dead and still holds %(count)d jobs. "
-            "Other workers can take them once their leases have ended.",
+            "Worker %(worker)r seems dead and still holds %(count)d job. Another worker can "
+            "claim it once its lease has expired.",
+            "Worker %(worker)r seems dead and still holds %(count)d jobs. Other workers can "
+            "claim them once their leases have expired.",
             count,
         )
         yield _problem("stranded", sentence, {"worker": worker, "count": count})
@@ -330,7 +330,7 @@ def _no_worker(found: Figures, limits: Limits) -> Iterator[Problem]:
     any_live = any(worker.is_live for worker in found.workers)
     # With ready jobs it is a problem: see _unattended().
     if limits.need_workers and not any_live and not found.need_workers:
-        sentence = _("No worker is running. manage.py runjobs starts one.")
+        sentence = _("No worker is running. Start one with manage.py runjobs.")
         yield _problem("no_worker", sentence, {})
 
 
@@ -338,7 +338,9 @@ def _paused(found: Figures, limits: Limits) -> Iterator[Problem]:
     for queue in (*found.queues, *found.held_back):
         count = queue.waiting + queue.blocked
         if queue.paused and count >= MANY_PAUSED:
-            sentence = _("Queue %(queue)r is paused, and %(count)s jobs wait in it.")
+            sentence = _(
+                "Queue %(queue)r is paused, and %(count)s jobs are waiting in it."
+            )
             data = {"queue": queue.name, "count": count}
             more = "waiting" in queue.more or "blocked" in queue.more
             yield _problem("paused", sentence, data, count=_at_least(count, more))

@@ -22,12 +22,15 @@ from django_leasequeue.outcomes import NAMES
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 # The gauges of each queue, by the field of QueueFigures: name and help text.
 _OF_QUEUE = {
-    "ready": ("ready_jobs", "Jobs that wait only for a worker."),
+    "ready": ("ready_jobs", "Jobs that are ready and waiting for a worker."),
     "waiting": ("waiting_jobs", "Pending jobs that are not blocked, due or not."),
-    "blocked": ("blocked_jobs", "Jobs that wait for a limit or for other jobs."),
+    "blocked": ("blocked_jobs", "Jobs that are blocked by a limit or by other jobs."),
     "running": ("running_jobs", "Jobs that a worker has claimed."),
-    "oldest_ready": ("oldest_ready_seconds", "The wait of the oldest ready job."),
-    "workers": ("queue_workers", "Live worker processes that take the queue."),
+    "oldest_ready": (
+        "oldest_ready_seconds",
+        "Seconds that the oldest ready job has been waiting.",
+    ),
+    "workers": ("queue_workers", "Live worker processes that serve the queue."),
     "paused": ("queue_paused", "1 if the queue is paused."),
 }
 
@@ -64,7 +67,7 @@ class _QueueCollector(Collector):
         )
         yield _gauge(
             "database_writable",
-            "1 if the database takes writes.",
+            "1 if the database is writable.",
             db.takes_writes(self._using),
         )
 
@@ -84,7 +87,11 @@ def _queues(
         for queue in sorted(values):
             family.add_metric([queue], values[queue].get(field) or 0)
         yield family
-    yield _gauge("omitted_queues", "Queues with jobs that have no gauges.", looked.more)
+    yield _gauge(
+        "omitted_queues",
+        "Queues that have jobs but are omitted from the per-queue gauges.",
+        looked.more,
+    )
     capped = sum(bool(queue.more) for queue in looked.queues)
     yield _gauge(
         "capped_queues", "Queues that may have more jobs than were counted.", capped
@@ -95,13 +102,13 @@ def _runs(totals: run_counts.Counts) -> Iterator[Metric]:
     labels = ["queue", "task"]
     bounds = [*(str(float(bound)) for bound in run_counts.BOUNDS), "+Inf"]
     outcomes = CounterMetricFamily(
-        "leasequeue_runs", "Runs that have ended.", labels=[*labels, "outcome"]
+        "leasequeue_runs", "Finished runs.", labels=[*labels, "outcome"]
     )
     wait = HistogramMetricFamily(
         "leasequeue_wait_seconds", "How long jobs waited for a worker.", labels=labels
     )
     run = HistogramMetricFamily(
-        "leasequeue_run_seconds", "The length of runs.", labels=labels
+        "leasequeue_run_seconds", "Duration of runs.", labels=labels
     )
     for pair, stats in sorted(totals.items()):
         # Zeros too, or increase() would miss a task's first failure.
@@ -121,7 +128,7 @@ def _schedules(using: str) -> Iterator[Metric]:
     yield _gauge(
         "late_schedules", "Schedules that are more than a minute overdue.", late
     )
-    yield _gauge("broken_schedules", "Schedules that can't make their jobs.", broken)
+    yield _gauge("broken_schedules", "Schedules that can't create jobs.", broken)
 
 
 def _gauge(name: str, text: str, value: float) -> Metric:

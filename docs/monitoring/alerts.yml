@@ -14,7 +14,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The database takes no writes, so no job can start.
+          summary: The database is read-only, so no job can start.
       - alert: LeaseQueueNoWorker
         expr: leasequeue_ready_jobs > 0 and leasequeue_queue_workers == 0
         for: 2m

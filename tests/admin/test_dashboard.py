@@ -86,9 +86,9 @@ def user(client, django_user_model):
 def test_nothing_yet(admin_client):
     html = page(admin_client, DASHBOARD)
     for text in (
-        "No job waits or runs, and no queue is paused.",
+        "There are no pending or running jobs, and no paused queues.",
         "No worker is running, and none has vanished in the last day.",
-        "There is no schedule.",
+        "There are no schedules.",
         "leasequeue/dashboard.js",
         "leasequeue-warnings",
         "All times are in America/St_Johns.",
@@ -176,7 +176,7 @@ def test_a_workers_page_begins_with_its_jobs(client, user):
     JobFactory(leased=True, worker="b")
     JobFactory(succeeded=True, worker="a")
     user("view_worker")
-    assert "Runs now" not in page(client, url)
+    assert "Running jobs" not in page(client, url)
     user("view_job")
     html = page(client, url).partition("field-name")[0]
     assert rows(html, "runs") == [f"{job.pk} tests.tasks.add default 1 h 29 min"]
@@ -187,7 +187,7 @@ def test_what_is_wrong_comes_first(admin_client):
     make_schedule(next_tick=DatabaseNow(-961))
     html = page(admin_client, DASHBOARD)
     problems = html.partition('class="leasequeue-problems"')[2].partition("</ul>")[0]
-    assert "has ready jobs, and no live worker takes it." in problems
+    assert ("has ready jobs, but no live worker serves it.") in problems
     assert "its tick is overdue by 16 minutes" in problems
     assert rows(html, "queues")[0].endswith("no worker Pause")
     assert "leasequeue-well" not in html
@@ -202,8 +202,8 @@ def test_workers_and_what_they_run(admin_client):
     lost = JobFactory(expired=True, worker="z")
     gone, silent, live = rows(page(admin_client, DASHBOARD), "workers")
     assert gone.startswith(f"z no longer listed - - {lost.pk} tests.tasks.add for ")
-    assert gone.endswith("lease ended")
-    assert silent == "b dead or cut off 3 minutes ago * -"
+    assert gone.endswith("lease expired")
+    assert silent == ("b dead or unreachable 3 minutes ago * -")
     assert re.match(
         rf"a live \d+ seconds ago mail {job.pk} tests.tasks.add for 2 minutes", live
     )
@@ -274,7 +274,7 @@ def test_ids_are_no_amounts(admin_client, settings):
 
 def test_charts(admin_client):
     """Of the last hour and day, as SVG and as tables; before a worker has counted they say so."""
-    assert page(admin_client, DASHBOARD).count("Nothing is counted yet") == 4
+    assert page(admin_client, DASHBOARD).count("No data yet") == 4
     before = whole_minute(database_now("default")) - timedelta(minutes=2)
     Tally.objects.create(minute=before, succeeded=1234, failed=5)
     html = page(admin_client, DASHBOARD)
@@ -282,7 +282,7 @@ def test_charts(admin_client):
     assert html.count('role="img"') == 2
     assert html.count('class="leasequeue-bar-succeeded"') == 2
     assert html.count('class="leasequeue-bar-failed" d="M') == 2
-    assert "Counted until" in html
+    assert "Data up to" in html
 
 
 def test_it_says_how_many_it_leaves_out(admin_client, monkeypatch):
@@ -400,7 +400,7 @@ def test_who_may_pause(client, user):
     user("pause_queue")
     assert ">Pause</button>" in page(client, DASHBOARD)
     html = post(client, "pause", "mail", follow=True).content.decode()
-    assert "“mail” is paused." in html
+    assert ("“mail” was paused.") in html
     assert Queue.objects.get().paused_by == "ann"
     assert ">Resume</button>" in html
     html = post(client, "pause", "mail", follow=True).content.decode()
@@ -475,4 +475,4 @@ def test_a_database_that_can_not_be_asked(admin_client, caplog, monkeypatch):
         response = admin_client.get(url)
         assert response.status_code == 503
         assert "database query failed" in response.content.decode()
-    assert "can't be read" in caplog.text
+    assert "Could not load the dashboard" in caplog.text

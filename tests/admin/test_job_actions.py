@@ -60,9 +60,9 @@ def test_cancel(admin_client, django_capture_on_commit_callbacks):
     assert states() == ["pending", "running", "succeeded", "failed", "cancelled"]
     with django_capture_on_commit_callbacks(execute=True):
         html = confirmed(admin_client, html)
-    assert "1 job is cancelled." in html
-    assert "1 running job is asked to stop." in html
-    assert "3 jobs were not changed, since they had ended: " in html
+    assert "1 job was cancelled." in html
+    assert ("1 running job was asked to stop.") in html
+    assert ("3 jobs were not changed, since they had already finished: ") in html
     assert states() == ["cancelled", "running", "succeeded", "failed", "cancelled"]
     assert Job.objects.get(status="running").cancel_requested_at
     assert logged() == [
@@ -97,16 +97,17 @@ def test_retry(admin_client):
     assert 'value="Run again: 4 jobs"' in html
     html = confirmed(admin_client, html)
     assert "3 jobs will run again." in html
-    assert f"predecessor&#x27;s: {late.pk} (job {newer.pk} has it)." in html
+    assert f"a predecessor: {late.pk} (job {newer.pk} has it)." in html
     both = f"{jobs['pending'].pk}, {jobs['leased'].pk}"
-    assert f"2 jobs were not changed, since they wait or run: {both}." in html
+    assert (
+        f"2 jobs were not changed, since they are pending or running: {both}."
+    ) in html
     assert [*states()] == [
         *["pending", "running", "pending", "pending", "pending"],
         *["failed", "pending"],
     ]
     assert logged() == [
-        (jobs[state].pk, "To run again.")
-        for state in ("succeeded", "failed", "cancelled")
+        (jobs[state].pk, "Requeued.") for state in ("succeeded", "failed", "cancelled")
     ]
 
 
@@ -117,13 +118,16 @@ def test_run_now(admin_client):
     html = done(admin_client, "run", delayed, due, ended)
     assert "1 job is due now." in html
     assert f"1 job was not changed, since it was already due: {due.pk}." in html
-    assert f"since it runs or has ended: {ended.pk}." in html
+    assert (f"since it is running or finished: {ended.pk}.") in html
     assert set(Job.objects.due()) == {delayed, due}
     assert f"{delayed.pk}/run/" not in page_of(admin_client, delayed)
     url = f"{JOBS}{other.pk}/run/"
     assert f'href="{url}"' in page_of(admin_client, other)
     assert "1 job is due now." in admin_client.post(url, follow=True).content.decode()
-    assert logged() == [(delayed.pk, "Made due."), (other.pk, "Made due.")]
+    assert logged() == [
+        (delayed.pk, "Rescheduled to run immediately."),
+        (other.pk, "Rescheduled to run immediately."),
+    ]
 
 
 def test_change(admin_client):
@@ -135,7 +139,9 @@ def test_change(admin_client):
     assert 'value="Change: 3 jobs"' in html and 'name="queue"' in html
     # Nothing was typed: it is asked again, for the same jobs.
     again = confirmed(admin_client, html)
-    assert "Say what is to be changed." in again and "Nothing was changed" in again
+    assert (
+        "Enter at least one value to change."
+    ) in again and "Nothing was changed" in again
     assert fields(again)["jobs"] == fields(html)["jobs"]
     data = {
         **fields(again),
@@ -144,16 +150,18 @@ def test_change(admin_client):
         "run_at": "2049-07-01T08:00",
     }
     html = admin_client.post(JOBS, data, follow=True).content.decode()
-    assert "2 jobs are changed." in html
+    assert "2 jobs were changed." in html
     assert f"dedup id in the new queue: {held.pk} (job {holder.pk} has it)." in html
-    assert f"since it runs or has ended: {running.pk}." in html
+    assert (f"since it is running or finished: {running.pk}.") in html
     for job in waiting:
         after = row(job)
         assert (after["queue"], after["args"]) == ("mail", job.args)
         assert local_time(after["run_at"]).startswith("2049-07-01 08:00:00")
     assert logged() == [(job.pk, "Changed.") for job in waiting]
     told = [one.words for one in waiting[0].timeline() if one.kind == "changed"]
-    assert told[0].startswith("Changed by admin: admin. Before: queue default, run at ")
+    assert told[0].startswith(
+        "Changed by admin: admin. Previous values: queue default, run at "
+    )
 
 
 def typed(html, **changed):
@@ -176,7 +184,7 @@ def test_change_of_one(admin_client):
     # Meanwhile another user has moved it.
     Job.objects.filter(pk=job.pk).change(queue="mail")
     response = admin_client.post(url, typed(html, priority="7"), follow=True)
-    assert "1 job is changed." in response.content.decode()
+    assert "1 job was changed." in response.content.decode()
     after = row(job)
     assert (after["queue"], after["priority"], after["run_at"]) == (
         "mail",
@@ -241,7 +249,7 @@ def test_176_twice(admin_client):
     job = JobFactory(failed=True)
     forms = [asked(admin_client, "retry", job) for _ in range(2)]
     assert "1 job will run again." in confirmed(admin_client, forms[0])
-    assert "since it waits or runs" in confirmed(admin_client, forms[1])
+    assert ("since it is pending or running") in confirmed(admin_client, forms[1])
     assert Job.objects.get().round == job.round + 1
     assert len(logged()) == 1
 
@@ -256,9 +264,9 @@ def test_178_what_changes_while_a_user_reads_the_page(admin_client):
     Job.objects.filter(pk=gone.pk).delete()
     Job.objects.filter(pk=ended.pk).cancel()
     html = confirmed(admin_client, html, url=f"{JOBS}?status__exact=pending")
-    assert f"1 job was not changed, since it is not there any more: {gone.pk}." in html
+    assert (f"1 job was not changed, since it no longer exists: {gone.pk}.") in html
     assert f"since it no longer matches the filters: {ended.pk}." in html
-    assert "1 job is cancelled." in html
+    assert "1 job was cancelled." in html
     assert list(Job.objects.pending()) == [later]
 
 
@@ -279,7 +287,7 @@ def test_a_status_of_a_newer_release(admin_client):
     with mock.patch.object(JobAdmin, "get_object", return_value=job):
         html = page(admin_client, f"{JOBS}{job.pk}/cancel/")
     assert table(html)[0][:2] == ["&lt;frozen&gt;", "1"]
-    assert "only a newer release knows" in table(html)[0][2]
+    assert "its status is from a newer release" in table(html)[0][2]
     assert '<input type="submit"' not in html and "Nothing would be" in html
 
 
@@ -304,14 +312,14 @@ def test_buttons(admin_client, django_capture_on_commit_callbacks):
         with django_capture_on_commit_callbacks(execute=True):
             response = admin_client.post(url, follow=True)
         assert response.redirect_chain == [(f"{JOBS}{job.pk}/change/", 302)]
-        told = {"pending": "1 job is cancelled.", "leased": "1 running job is asked"}
+        told = {"pending": "1 job was cancelled.", "leased": "1 running job was asked"}
         assert told.get(state, "1 job will run again.") in response.content.decode()
     assert len(logged()) == 5
 
 
 def test_a_job_that_is_gone(admin_client):
     response = admin_client.post(f"{JOBS}7/cancel/", follow=True)
-    assert "is not there any more: 7." in response.content.decode()
+    assert "no longer exists: 7." in response.content.decode()
     assert response.redirect_chain == [(JOBS, 302)]
     huge = admin_client.get(f"{JOBS}{10**30}/retry/", follow=True)
     assert huge.status_code == 200
@@ -330,13 +338,13 @@ def test_all_across_pages(admin_client, monkeypatch):
     everything = {"select_across": "1", "url": f"{JOBS}?status__exact=pending"}
     html = asked(admin_client, "cancel", jobs[0], **everything)
     assert table(html)[0][:2] == ["Pending", "5"]
-    assert "There are more; these are the first 5 of the list." in html
+    assert ("Only the first 5 jobs of the list are included.") in html
     assert fields(html)["jobs"] == ",".join(str(job.pk) for job in jobs[:1:-1])
-    assert "5 jobs are cancelled." in confirmed(admin_client, html)
+    assert "5 jobs were cancelled." in confirmed(admin_client, html)
     assert list(Job.objects.pending().order_by("pk")) == jobs[:2]
     html = asked(admin_client, "cancel", jobs[0], **everything)
-    assert "There are more" not in html
-    assert "2 jobs are cancelled." in confirmed(admin_client, html)
+    assert "Only the first" not in html
+    assert "2 jobs were cancelled." in confirmed(admin_client, html)
     assert done_before.status == "succeeded"
     assert len(logged()) == 7
 
@@ -348,7 +356,7 @@ def test_as_many_as_there_may_be_go_through_the_form(admin_client):
     html = asked(admin_client, "cancel", *jobs)
     response = admin_client.post(JOBS, {**fields(html), "jobs": ids}, follow=True)
     html = response.content.decode()
-    assert "3 jobs are cancelled." in html
+    assert "3 jobs were cancelled." in html
     assert re.search(r"(\d+, ){19}\d+ and \d+ more\.", html)
 
 

@@ -56,14 +56,14 @@ def test_how_long_a_job_waits_runs_or_ran(admin_client):
     """By the database's clock, in words, with the exact times beside them."""
     began, took = ago(hours=3, seconds=5), ago(hours=3)
     for text, values in {
-        "has waited for 3 minutes": {"run_at": ago(minutes=3, seconds=9)},
+        "waiting for 3 minutes": {"run_at": ago(minutes=3, seconds=9)},
         "due in 1 hour": {"run_at": DatabaseNow(timedelta(minutes=59, seconds=59))},
-        "waits for a slot, due for 2 h 5 min": {
+        "waiting for a slot, due for 2 h 5 min": {
             "run_at": ago(minutes=125),
             "blocked": 1,
         },
-        "waits for a group, due for 5 days": {"run_at": ago(days=5), "blocked": 2},
-        "has run for 7 minutes": {
+        "waiting for a group, due for 5 days": {"run_at": ago(days=5), "blocked": 2},
+        "running for 7 minutes": {
             "leased": True,
             "last_attempted_at": ago(minutes=7, seconds=9),
         },
@@ -135,7 +135,7 @@ def test_a_pending_job_says_what_it_waits_for(admin_client):
     html = page(admin_client, JOBS)
     assert "concurrency key tenant:7" in html
     assert "Declined: no funds" in html
-    assert "has waited for 3 days" in html
+    assert "waiting for 3 days" in html
     assert html.count("queue is paused") == 1
 
 
@@ -215,10 +215,10 @@ def test_list_of_more_pages_than_a_user_turns(admin_client, monkeypatch):
     monkeypatch.setattr(base, "MOST", 5)
     monkeypatch.setattr(JobAdmin, "list_per_page", 2)
     jobs = [job.pk for job in JobFactory.create_batch(5)][::-1]
-    assert "There are more" not in page(admin_client, JOBS)
+    assert "Only the newest" not in page(admin_client, JOBS)
     jobs.insert(0, JobFactory().pk)
     html = page(admin_client, JOBS)
-    assert "There are more; the newest 5 are listed." in html
+    assert ("Only the newest 5 jobs are listed.") in html
     assert listed(admin_client) == jobs[:2]
     assert listed(admin_client, "?p=3") == jobs[4:5]
     assert admin_client.get(JOBS + "?p=4").status_code == 302
@@ -370,8 +370,8 @@ def test_search_for_a_dedup_id_goes_through_the_index(admin_client, monkeypatch)
     assert list(found(admin_client, "receipt")) == []
     assert list(found(admin_client, str(old.pk))) == [old]
     # Only the search for parts says how far it has looked.
-    assert "Looked through 2 jobs" in page(admin_client, JOBS + "?q=receipt")
-    assert "Looked through" not in page(admin_client, JOBS + "?q=receipt:7")
+    assert ("Searched 2 jobs") in page(admin_client, JOBS + "?q=receipt")
+    assert ("Searched") not in page(admin_client, JOBS + "?q=receipt:7")
 
 
 def test_search_keeps_to_the_filter(admin_client):

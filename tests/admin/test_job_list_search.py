@@ -45,11 +45,11 @@ def test_a_search_goes_on_until_its_time_is_up(admin_client, monkeypatch):
     queries = ("?q=needle", "?q=needle&queue=default")
     for query in queries:
         assert listed(admin_client, query) == [near.pk, far.pk]
-        assert "Go on from there" not in page(admin_client, JOBS + query)
+        assert ("Continue the search") not in page(admin_client, JOBS + query)
     one_step(monkeypatch)
     for query in queries:
         assert listed(admin_client, query) == [near.pk]
-        assert "Go on from there" in page(admin_client, JOBS + query)
+        assert ("Continue the search") in page(admin_client, JOBS + query)
     url = JOBS + queries[0]
     assert "more may match" in asked(
         admin_client, "cancel", near, url=url, select_across="1"
@@ -64,7 +64,7 @@ def test_a_confirmation_names_tasks_and_says_what_is_cut(admin_client, monkeypat
     job, *_ = JobFactory.create_batch(3, group="import", queue="mail")
     for query in ("?q=impor", "?queue=mail"):
         html = asked(admin_client, "cancel", job, url=JOBS + query, select_across="1")
-        assert "There are more; these are the first 2" in html
+        assert "Only the first 2" in html
         assert "add</th><td>mail</td><td>2</td>" in html
 
 

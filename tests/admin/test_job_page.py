@@ -90,7 +90,7 @@ def test_why_it_is_not_running(admin_client):
     assert "<script>&" not in html and "&lt;i&gt;ann" in html
     running = JobFactory(leased=True)
     assert line_of(page_of(admin_client, running), "why").startswith(
-        "another worker has"
+        "another worker holds"
     )
 
 
@@ -349,7 +349,7 @@ def test_times_of_events_are_local(admin_client):
 def test_the_timeline_tells_a_short_run_in_milliseconds(admin_client):
     ended = NOON + timedelta(milliseconds=250)
     job = JobFactory(succeeded=True, last_attempted_at=NOON, finished_at=ended)
-    assert "Succeeded, after 250 ms." in page_of(admin_client, job)
+    assert ("Succeeded after 250 ms.") in page_of(admin_client, job)
 
 
 def test_times_follow_the_activated_zone():
@@ -419,10 +419,9 @@ def test_timeline(admin_client):
         "Dispatched by ann: POST /&lt;b&gt;/.",
         "Claimed by w.",
         "Attempt 1 failed: B: &lt;b&gt;one&lt;/b&gt; line &lt;i&gt; line 2",
-        "Made due at once by &lt;u&gt;.",
-        "Step “charge &lt;b&gt;” is recorded, after 0.25 seconds. "
-        "{&quot;\\u00e9&quot;:1}",
-        "Its next run is due then.",
+        "Rescheduled to run immediately by &lt;u&gt;.",
+        "Step “charge &lt;b&gt;” completed in 0.25 seconds. {&quot;\\u00e9&quot;:1}",
+        "Next run is due.",
     ]
     assert html.count("leasequeue-coming") == 1
     assert "<pre>line &lt;i&gt;\nline 2</pre>" in html

@@ -106,8 +106,8 @@ def test_a_queue_is_paused_by_its_name(admin_client):
     JobFactory(queue="MAIL")
     data = {"name": "MAIL", "reason": "The server is down."}
     html = admin_client.post(f"{QUEUES}add/", data, follow=True).content.decode()
-    assert "The queue “MAIL” is paused." in html
-    assert "Misspelt?" not in html
+    assert ("The queue “MAIL” was paused.") in html
+    assert "Check the spelling." not in html
     row = Queue.objects.get()
     assert (row.name, row.paused_by, row.reason) == (
         "MAIL",
@@ -115,7 +115,7 @@ def test_a_queue_is_paused_by_its_name(admin_client):
         "The server is down.",
     )
     html = admin_client.post(f"{QUEUES}add/", data, follow=True).content.decode()
-    assert "was paused already" in html
+    assert "was already paused" in html
     Queue.objects.resume("MAIL")
     admin_client.post(f"{QUEUES}add/", data)
     assert paused() == {"MAIL"}
@@ -141,14 +141,14 @@ def test_the_row_of_a_queue_that_runs_can_be_removed(admin_client):
 def test_a_name_that_nothing_speaks_for(admin_client, monkeypatch):
     """It is paused and told; not told where the tasks can't be imported."""
     html = admin_client.post(f"{QUEUES}add/", {"name": "mial"}, follow=True)
-    assert "names “mial”. Misspelt?" in html.content.decode()
+    assert "uses the queue “mial”. Check the spelling." in html.content.decode()
 
     def broken():
         raise ImportError("as the test asked")
 
     monkeypatch.setattr(registry, "autodiscover", broken)
     html = admin_client.post(f"{QUEUES}add/", {"name": "liam"}, follow=True)
-    assert "Misspelt?" not in html.content.decode()
+    assert "Check the spelling." not in html.content.decode()
     assert paused() == {"mial", "liam"}
 
 

@@ -97,7 +97,7 @@ def test_days_on_which_the_clock_is_changed_are_marked(admin_client):
     )
     add(admin_client, name="other", expression="30 2 * 3 0L", tz="Europe/Berlin")
     html = page(admin_client, url(Schedule.objects.get(name="other")))
-    assert html.count("the clock is changed that day") >= 15
+    assert html.count("the clocks change that day") >= 15
     assert "03:00:00 CEST" in html  # it is in the gap
 
 
@@ -309,7 +309,9 @@ def test_actions(admin_client):
     assert "1 schedule resumed." in chosen(admin_client, "resume", a)
     html = chosen(admin_client, "run_now", a, b)
     job = Job.objects.get()
-    assert f"“a”: Job {job.pk} is dispatched." in html and "“b”: Arguments don" in html
+    assert (
+        f"“a”: Job {job.pk} was dispatched."
+    ) in html and "“b”: Arguments don" in html
     assert job.meta == {"run_by": "admin"}
     assert f"“a”: Job {job.pk} has not finished." in chosen(admin_client, "run_now", a)
     logged = LogEntry.objects.filter(object_id=a.pk).order_by("pk")
@@ -329,7 +331,7 @@ def test_last_jobs_are_linked(admin_client):
     html = page(admin_client, url(schedule))
     for one in (job, by_hand):
         assert f'<a href="/admin/leasequeue/job/{one.pk}/change/">' in html
-    assert "by hand" in html
+    assert "manual" in html
     [link] = re.findall(r'href="([^"]*\?schedule=[^"]*)"', html)
     rows = admin_client.get(link).context["cl"].result_list
     assert {one.pk for one in rows} == {job.pk, by_hand.pk}

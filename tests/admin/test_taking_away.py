@@ -43,15 +43,15 @@ def test_release(admin_client):
     )
     assert row(stopped)["status"] == "running"
     html = confirmed(admin_client, html)
-    assert "1 job was taken from its worker and waits again." in html
-    assert "1 job was taken from its worker and is cancelled, as requested" in html
+    assert ("1 job was released from its worker and requeued.") in html
+    assert ("1 job was released from its worker and cancelled, as requested") in html
     assert "4 jobs were not changed, since they were not running: " in html
     assert states() == [
         *("pending", "pending", "succeeded", "failed", "cancelled", "cancelled")
     ]
     assert logged() == [
-        (jobs["leased"].pk, "Taken from its worker."),
-        (stopped.pk, "Taken from its worker and cancelled."),
+        (jobs["leased"].pk, "Released from its worker."),
+        (stopped.pk, "Released from its worker and cancelled."),
     ]
 
 
@@ -64,9 +64,9 @@ def test_delete(admin_client):
     ] == [*[("1", False), ("1", True), ("2", False), ("1", False), ("1", False)]]
     assert Job.objects.count() == 6
     html = confirmed(admin_client, html)
-    assert "4 jobs are deleted." in html
+    assert "4 jobs were deleted." in html
     running = jobs["leased"]
-    assert f"1 job was not deleted, since it runs: {running.pk}." in html
+    assert (f"1 job was not deleted, since it is running: {running.pk}.") in html
     assert (
         f"1 job was not deleted, since its dedup window is still open: {kept.pk}."
         in html
@@ -89,7 +89,7 @@ def test_178_a_job_that_is_claimed_while_a_user_reads_the_page(admin_client):
     ended = {"processing_token": None, "processing_until": None, "status": "failed"}
     Job.objects.filter(pk=other.pk).update(**ended, finished_at=DatabaseNow())
     html = confirmed(admin_client, deleting)
-    assert f"1 job was not deleted, since it runs: {held.id}." in html
+    assert (f"1 job was not deleted, since it is running: {held.id}.") in html
     assert row(job) == before
     html = confirmed(admin_client, releasing)
     assert f"1 job was not changed, since it was not running: {other.pk}." in html
@@ -106,7 +106,7 @@ def test_a_run_that_began_after_the_page_was_shown(admin_client):
     assert held.id == job.pk
     told = confirmed(admin_client, html)
     assert f"since a worker has claimed it again: {job.pk}." in told
-    assert "1 job was taken from its worker and waits again." in told
+    assert ("1 job was released from its worker and requeued.") in told
     response = admin_client.post(f"{JOBS}{job.pk}/release/", fields(form), follow=True)
     assert "has claimed it again" in response.content.decode()
     assert row(job)["processing_token"] == held.token
@@ -127,11 +127,11 @@ def test_from_its_page(admin_client):
     assert "Delete: 1 job" in page(admin_client, f"{JOBS}{ended.pk}/remove/")
     response = admin_client.post(f"{JOBS}{ended.pk}/remove/", follow=True)
     assert response.redirect_chain == [(JOBS, 302)]
-    assert "1 job is deleted." in response.content.decode()
+    assert "1 job was deleted." in response.content.decode()
     response = admin_client.post(f"{JOBS}{kept.pk}/remove/", follow=True)
     assert response.redirect_chain == [(f"{JOBS}{kept.pk}/change/", 302)]
     response = admin_client.post(f"{JOBS}{running.pk}/release/", follow=True)
-    assert "waits again." in response.content.decode()
+    assert "and requeued." in response.content.decode()
     assert set(Job.objects.all()) == {running, kept}
 
 
@@ -142,9 +142,9 @@ def test_174_what_no_worker_can_run_is_deleted(admin_client):
         text = Value("{broken", output_field=TextField())
         Job.objects.filter(pk=job.pk).update(args=text, kwargs=text, errors=text)
         assert f"{job.pk}/remove/" in page_of(admin_client, job)
-        assert "1 job is deleted." in done(admin_client, "remove", job)
+        assert "1 job was deleted." in done(admin_client, "remove", job)
     running = JobFactory(task="gone.task", leased=True)
-    assert "waits again." in done(admin_client, "release", running)
+    assert "and requeued." in done(admin_client, "release", running)
 
 
 @pytest.mark.parametrize(

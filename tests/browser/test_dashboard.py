@@ -82,7 +82,7 @@ def test_it_says_when_the_server_can_not_be_reached(board):
 
 def test_it_says_when_it_is_logged_out(board):
     board.driver.delete_all_cookies()
-    eventually(lambda: "reload it to log in" in board.text())
+    eventually(lambda: "Reload the page to log in" in board.text())
     assert board.run(
         "return document.querySelector('#leasequeue-region table') !== null"
     )

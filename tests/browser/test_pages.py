@@ -59,7 +59,7 @@ def test_jobs_are_cancelled_from_the_list_once_confirmed(visitor):
     eventually(lambda: "has ended" in visitor.text())
     visitor.check("the question")
     visitor.click("#content input[type=submit]")
-    eventually(lambda: "3 jobs are cancelled" in visitor.text())
+    eventually(lambda: "3 jobs were cancelled" in visitor.text())
     visitor.check("the answer")
     assert Job.objects.filter(status=Status.CANCELLED).count() == 3
     assert LogEntry.objects.count() == 3
@@ -76,6 +76,6 @@ def test_a_schedule_is_made(visitor):
         visitor.type(f"#id_{name}", text)
     visitor.type("#id_args", "[1, 2]")
     visitor.click("input[name=_save]")
-    eventually(lambda: "its next ticks are below" in visitor.text())
+    eventually(lambda: "its next ticks are listed below" in visitor.text())
     visitor.check("the new schedule")
     assert len(visitor.all(".field-next_firings tbody tr")) == 20

@@ -74,7 +74,7 @@ def test_it_ends_without_a_retry(function, options):
 def test_without_a_reason(reason):
     event, cause = told(cancelled(reason=reason))
     assert event.words == "Cancelled by its own task."
-    assert cause.sentence.startswith("Its own task cancelled it, at ")
+    assert cause.sentence.startswith("Its own task cancelled it at ")
 
 
 @pytest.mark.parametrize("part", ["\U0001f600", "\0", "é\n"])

@@ -377,7 +377,7 @@ def test_who_did_it_and_what_was_before():
         chosen(job).change(priority=3, delay=0, args=[3, 4])
     told = [one for one in job.timeline() if one.kind == "changed"]
     assert [one.words for one in told] == [
-        f"Changed by admin: ann. Before: priority 0, run at {local_time(job.run_at)}, "
+        f"Changed by admin: ann. Previous values: priority 0, run at {local_time(job.run_at)}, "
         'arguments [1, 2], keyword arguments {"é": 1}.'
     ]
     assert told[0].data == {
@@ -390,7 +390,7 @@ def test_who_did_it_and_what_was_before():
         },
     }
     chosen(job).change(priority=4)
-    assert job.timeline()[-1].words == "Changed. Before: priority 3."
+    assert job.timeline()[-1].words == ("Changed. Previous values: priority 3.")
 
 
 def test_jobs_that_differed_share_statements():

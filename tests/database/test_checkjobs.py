@@ -21,7 +21,7 @@ from tests.support.helpers import failing
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
 
-NO_WORKER = "Warning: No worker is running. manage.py runjobs starts one."
+NO_WORKER = "Warning: No worker is running. Start one with manage.py runjobs."
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def check(capsys):
 def test_well(check):
     assert check() == (0, f"{NO_WORKER}\n")
     make_worker()
-    assert check() == (0, "All is well.\n")
+    assert check() == (0, "No problems found.\n")
     assert check(verbosity=0) == (0, "")
 
 
@@ -60,8 +60,8 @@ def test_not_well(check):
     assert code == 1
     assert out == (
         "Queue 'mail': the oldest ready job has waited for 6 minutes; the limit is 5 "
-        "minutes.\nQueue 'mail' has ready jobs, and no live worker takes it. manage.py "
-        "runjobs starts one.\n"
+        "minutes.\nQueue 'mail' has ready jobs, but no live worker serves it. Start one with "
+        "manage.py runjobs.\n"
     )
     assert check("--queue=video")[0] == 0
     assert check("--queue=video", "--queue=mail")[0] == 1
@@ -107,8 +107,10 @@ def test_a_misspelt_queue(capsys):
     JobFactory(queue="mail")
     call_command("checkjobs", "--queue=mail", "--queue=mial", "--no-worker-needed")
     out, err = capsys.readouterr()
-    assert out == "All is well.\n"
-    assert "names the queue 'mial'. Misspelt?" in err and "'mail'. Mis" not in err
+    assert out == ("No problems found.\n")
+    assert (
+        "uses the queue 'mial'. Check the spelling." in err and "'mail'. Mis" not in err
+    )
 
 
 def test_the_tasks_are_imported_without_a_time_limit(check, monkeypatch):
@@ -128,7 +130,7 @@ def test_the_tasks_are_imported_without_a_time_limit(check, monkeypatch):
 def test_no_database_is_the_routed_one(check):
     """As from a command of the project's that hands its own option on."""
     make_worker()
-    assert check(database=None) == (0, "All is well.\n")
+    assert check(database=None) == (0, "No problems found.\n")
 
 
 def test_a_worker_of_this_host(check):

@@ -503,7 +503,7 @@ def test_the_command_line():
     job = follow([first, Group("g")])
     assert f"{first.pk}, 'g'" in jobs("show", job.pk)
     assert json.loads(jobs("show", first.pk, "--json"))["followers"] == [job.pk]
-    assert "ended: 1 of 2." in jobs("group", "g")
+    assert "Finished jobs: 1 of 2." in jobs("group", "g")
     assert json.loads(jobs("group", "g", "--json"))["followers"][0]["id"] == job.pk
     with pytest.raises(CommandError, match="group"):
         jobs("group", "")

@@ -57,7 +57,7 @@ def test_a_job_that_simply_runs():
     assert claimed.at == job.started_at
     assert claimed.data == {"worker": WORKER, "attempt": 1}
     assert succeeded.at == job.finished_at
-    assert succeeded.words.startswith("Succeeded, after ")
+    assert succeeded.words.startswith("Succeeded after ")
     assert async_to_sync(job.atimeline)() == [dispatched, claimed, succeeded]
 
 
@@ -103,13 +103,13 @@ def test_by_a_schedule():
 def test_when_it_is_due():
     job = add.using(delay=600).dispatch(1, 2).job
     assert kinds(job) == ["dispatched", "due"]
-    assert told(job, Kind.DUE) == "It is due then."
+    assert told(job, Kind.DUE) == ("Becomes due.")
     with dispatched_by("ann"):
         Job.objects.filter(pk=job.pk).run_now()
     assert kinds(job) == ["dispatched", "made_due"]
-    assert told(job, Kind.MADE_DUE) == "Made due at once by ann."
+    assert told(job, Kind.MADE_DUE) == ("Rescheduled to run immediately by ann.")
     delayed = JobFactory(created_at=DatabaseNow(-60))
-    assert told(delayed, Kind.DUE) == "It became due."
+    assert told(delayed, Kind.DUE) == "Became due."
 
 
 def test_dispatches_that_it_answered():
@@ -146,7 +146,7 @@ def test_retries(concurrency):
     assert failed[1].data["exception_class"] == "builtins.ConnectionError"
     claimed = [event for event in job.timeline() if event.kind == Kind.CLAIMED]
     assert [event.data["attempt"] for event in claimed] == [1, 2, 3]
-    assert told(job, Kind.FAILED) == "Failed for good, after 3 of 3 attempts."
+    assert told(job, Kind.FAILED) == ("Failed permanently after 3 of 3 attempts.")
 
 
 def test_what_waits_for_its_next_attempt():
@@ -155,7 +155,7 @@ def test_what_waits_for_its_next_attempt():
     error = {"message": "m", "at": "no time", "attempt": 1}
     settle(*claim(), RetryLater(timedelta(600), error))
     assert kinds(job) == ["dispatched", "attempt_failed", "claimed", "due"]
-    assert told(job, Kind.DUE) == "Its next run is due then."
+    assert told(job, Kind.DUE) == ("Next run is due.")
 
 
 @pytest.mark.parametrize(
@@ -178,7 +178,7 @@ def test_a_lease_that_ended():
     job = add.dispatch(1, 2).job
     claim()
     Job.objects.update(processing_until=DatabaseNow(-1))
-    assert "ended without a renewal" in told(job, Kind.LEASE_ENDS)
+    assert "expired without a renewal" in told(job, Kind.LEASE_ENDS)
     claim()
     assert kinds(job)[:4] == ["dispatched", "claimed", "worker_lost", "claimed"]
     assert "its lease ended without a renewal" in told(job, Kind.WORKER_LOST)
@@ -187,7 +187,7 @@ def test_a_lease_that_ended():
 def test_a_lease_that_is_renewed():
     job = add.dispatch(1, 2).job
     [held] = claim()
-    assert told(job, Kind.LEASE_ENDS).endswith("ends, unless it is renewed.")
+    assert told(job, Kind.LEASE_ENDS).endswith("expires, unless it is renewed.")
     Job.objects.update(
         last_attempted_at=DatabaseNow(-timedelta(hours=1)),
         started_at=DatabaseNow(-timedelta(hours=1)),
@@ -203,16 +203,16 @@ def test_a_lease_that_is_renewed():
 @pytest.mark.parametrize(
     ("why", "words"),
     [
-        (row_updates.WORKER_STOPS, f"Given back by {WORKER}, which was stopped."),
+        (row_updates.WORKER_STOPS, f"Released by {WORKER}, which was stopped."),
         (
             row_updates.NEIGHBOUR_TIMEOUT,
-            f"Given back: {WORKER} was killed because another of",
+            f"Released: {WORKER} was killed because another of",
         ),
         (
             row_updates.LEASE_LOST,
-            f"Given back by {WORKER}, which could no longer be sure of",
+            f"Released by {WORKER}, which could not confirm",
         ),
-        ("of a later release", "Given back."),
+        ("of a later release", "Released."),
     ],
 )
 def test_given_back(why, words):
@@ -229,7 +229,10 @@ def test_taken_from_its_worker():
         with dispatched_by(by):
             Job.objects.filter(pk=job.pk).force_release()
     words = [e.words for e in job.timeline() if e.kind == Kind.RELEASED]
-    assert words == ["Taken from its worker by ann.", "Taken from its worker by hand."]
+    assert words == [
+        "Released from its worker by ann.",
+        "Released from its worker manually.",
+    ]
 
 
 def test_claims_of_which_nothing_is_kept():
@@ -254,11 +257,11 @@ def test_steps_and_progress():
     events = {event.kind: event for event in job.timeline()}
     assert [*events][:3] == ["dispatched", "claimed", "step"]
     step = events[Kind.STEP]
-    assert step.words.startswith("Step “charge” is recorded, after ")
+    assert step.words.startswith("Step “charge” completed in ")
     assert (step.detail, step.data["attempt"], step.data["round"]) == ("7", 1, 1)
     job.retry()
     [step] = [event for event in job.timeline() if event.kind == Kind.STEP]
-    assert step.words.startswith("Step “charge” of round 1 was recorded")
+    assert step.words.startswith("Step “charge” of round 1 completed")
 
 
 @pytest.mark.parametrize(
@@ -266,7 +269,7 @@ def test_steps_and_progress():
     [
         ({"done": 1, "total": 4, "text": "a"}, "Progress: 1 of 4.", "a"),
         ({"done": 1, "total": None, "text": ""}, "Progress: 1.", ""),
-        ("half", "Its progress:", "half"),
+        ("half", "Progress:", "half"),
     ],
 )
 def test_progress(said, words, detail):
@@ -295,7 +298,7 @@ def test_retried_by_hand():
     job = JobFactory(succeeded=True, result=None)
     with dispatched_by("ann"):
         job.retry()
-    assert told(job, Kind.RETRIED) == "Set to run again by ann, in a new round."
+    assert told(job, Kind.RETRIED) == ("Requeued by ann for a new round of attempts.")
 
 
 def test_superseded():

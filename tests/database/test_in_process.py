@@ -118,10 +118,10 @@ def test_a_run_that_does_not_succeed(error, attempts, word, status):
 @pytest.mark.parametrize(
     ("given", "why"),
     [
-        ({"leased": True}, "another worker has it on a lease until {until}"),
-        ({"expired": True}, "The lease of another worker ended at {until} without"),
-        ({"succeeded": True}, "It has succeeded, at {until}."),
-        ({"failed": True}, "It has failed for good, at {until}"),
+        ({"leased": True}, "another worker holds its lease until {until}"),
+        ({"expired": True}, "The lease of another worker expired at {until} without"),
+        ({"succeeded": True}, "It succeeded at {until}."),
+        ({"failed": True}, "It failed permanently at {until}"),
         ({"cancelled": True}, "It was cancelled at {until}"),
     ],
     ids=str,

@@ -130,7 +130,7 @@ def test_why_says_that_it_stopped_counting(jobs, monkeypatch):
     monkeypatch.setattr("django_leasequeue.jobs.why.MOST_COUNTED", 2)
     JobFactory.create_batch(3, group="import")
     job = GroupWait.objects.create(job=JobFactory(blocked=2), group="import").job
-    assert "more than 2 jobs wait or run" in jobs("why", job.pk).out
+    assert "more than 2 unfinished jobs" in jobs("why", job.pk).out
 
 
 def listed(said):
@@ -196,7 +196,7 @@ def test_list_by_filters(jobs):
 def test_list_that_is_cut(jobs):
     JobFactory.create_batch(3)
     assert jobs("list", "--limit=2").lines[-1] == (
-        "There are more; the newest 2 are listed (--limit)."
+        "Only the newest 2 jobs are listed (--limit)."
     )
     assert "more" not in jobs("list", "--limit=3").out
 
@@ -207,7 +207,7 @@ def test_list_of_nothing(jobs):
     assert jobs("list", "--json").json == []
     said = jobs("list", "--queue=mial", "--task=tests.tasks.ad")
     assert said.code == 0
-    assert "names the queue 'mial'. Misspelt?" in said.err
+    assert "uses the queue 'mial'. Check the spelling." in said.err
     assert "tests.tasks.add" in said.err
 
 
@@ -299,7 +299,7 @@ def test_why(jobs):
     assert said.code == 0
     later, paused, unattended = said.lines
     assert later.startswith("It is due later: at ")
-    assert "is paused since" in paused and "No worker is alive" in unattended
+    assert "has been paused since" in paused and "No worker is alive" in unattended
     answer = jobs("why", job.pk, "--json").json
     assert answer["job"] == job.pk
     kinds = [cause["kind"] for cause in answer["causes"]]
@@ -365,9 +365,9 @@ def test_176_retry_tells_of_each_kind(jobs):
     said = jobs("retry", *ids(chosen), 999_999, "--yes")
     assert said.code == 1
     assert said.lines == [
-        "To run again: 1 job.",
-        f"Not changed, another job has their dedup id by now, or a predecessor's: {lost.pk}.",
-        f"Not changed, they wait or run: {waiting.pk}, {running.pk}.",
+        "Requeued: 1 job.",
+        f"Not changed, another job now holds their dedup id or that of a predecessor: {lost.pk}.",
+        f"Not changed, they are pending or running: {waiting.pk}, {running.pk}.",
         "Not changed, they do not exist or do not match the filters: 999999.",
     ]
     assert said.err == "4 jobs were not changed.\n"
@@ -397,7 +397,7 @@ def test_cancel_tells_of_each_kind(jobs):
     assert said.lines == [
         "Cancelled: 1 job.",
         "Running, and asked to stop: 1 job.",
-        f"Not changed, they had ended: {done.pk}.",
+        f"Not changed, they had already finished: {done.pk}.",
     ]
     assert row(waiting)["status"] == Status.CANCELLED
     assert row(done)["status"] == Status.SUCCEEDED
@@ -411,7 +411,7 @@ def test_run_now_tells_of_each_kind(jobs):
     assert said.lines == [
         "Due now: 1 job.",
         f"Not changed, they were already due: {due.pk}.",
-        f"Not changed, they run or have ended: {running.pk}.",
+        f"Not changed, they are running or finished: {running.pk}.",
         "Not changed, they do not exist or do not match the filters: 999999, "
         f"{10**30}.",
     ]
@@ -428,14 +428,14 @@ def test_change_tells_of_each_kind(jobs):
     assert said.code == 1
     assert said.lines == [
         "Changed: 1 job.",
-        f"Not changed, another job has their dedup id there: {held.pk}.",
+        f"Not changed, another job holds their dedup id in the new queue: {held.pk}.",
     ]
     after = row(other)
     assert (after["queue"], after["priority"], after["max_attempts"]) == ("mail", -3, 5)
     said = jobs("change", other.pk, running.pk, *words)
     assert said.lines == [
         f"Not changed, they already had these values: {other.pk}.",
-        f"Not changed, they run or have ended: {running.pk}.",
+        f"Not changed, they are running or finished: {running.pk}.",
     ]
     assert row(holder)["priority"] == 0
 
@@ -488,7 +488,7 @@ def test_a_change_that_can_t_be_read(jobs, word, says):
 def test_a_change_to_a_queue_that_may_be_misspelt(jobs):
     said = jobs("change", JobFactory().pk, "--to-queue=mial", "--yes")
     assert said.code == 0
-    assert "names the queue 'mial'. Misspelt?" in said.err
+    assert "uses the queue 'mial'. Check the spelling." in said.err
 
 
 def test_release_tells_of_each_kind(jobs):
@@ -499,7 +499,7 @@ def test_release_tells_of_each_kind(jobs):
     said = jobs("release", "--queue=default", "--yes")
     assert (said.code, said.lines) == (
         0,
-        ["Taken from their workers, to run again: 2 jobs.", "Cancelled: 1 job."],
+        ["Released from their workers and requeued: 2 jobs.", "Cancelled: 1 job."],
     )
     assert row(running[0])["status"] == Status.PENDING
     assert row(stopped)["status"] == Status.CANCELLED
@@ -526,7 +526,7 @@ def test_delete_tells_of_each_kind(jobs):
     assert said.code == 1
     assert said.lines == [
         "Deleted: 1 job.",
-        f"Not changed, they run: {running.pk}.",
+        f"Not changed, they are running: {running.pk}.",
         f"Not changed, they do not exist or do not match the filters: {ended[0].pk}.",
     ]
     assert row(running)["status"] == Status.RUNNING
@@ -559,13 +559,13 @@ def test_filters_alone_choose_what_can_be_changed(jobs):
     """No finished job is cancelled, and none that went well runs again by accident."""
     failed, fine = JobFactory(failed=True), JobFactory(succeeded=True)
     waiting = JobFactory()
-    assert jobs("retry", "--queue=default", "--yes").lines == ["To run again: 1 job."]
+    assert jobs("retry", "--queue=default", "--yes").lines == ["Requeued: 1 job."]
     assert row(failed)["status"] == Status.PENDING
     assert row(fine)["status"] == Status.SUCCEEDED
     said = jobs("cancel", "--task=tests.tasks.add", "--yes")
     assert (said.code, said.lines) == (0, ["Cancelled: 2 jobs."])
     said = jobs("retry", "--status=succeeded", "--status=cancelled", "--yes")
-    assert said.lines == ["To run again: 3 jobs."]
+    assert said.lines == ["Requeued: 3 jobs."]
     assert row(waiting)["status"] == Status.PENDING
 
 
@@ -581,14 +581,14 @@ def test_more_than_one_call_changes(jobs, monkeypatch):
     JobFactory.create_batch(7)
     said = jobs("cancel", "--queue=default", "--limit=5", "--yes")
     assert (said.code, said.lines) == (0, ["Cancelled: 5 jobs."])
-    assert "these are the newest 5" in said.err
+    assert "only the newest 5" in said.err
     assert Job.objects.pending().count() == 2
 
 
 def test_nothing_matches(jobs):
     said = jobs("cancel", "--queue=mial", "--yes")
     assert (said.code, said.out) == (0, "No job matches; nothing was changed.\n")
-    assert "Misspelt?" in said.err
+    assert "Check the spelling." in said.err
 
 
 class Keyboard(io.StringIO):
@@ -627,9 +627,9 @@ def test_what_makes_no_sense(jobs, monkeypatch, verb):
     for words, why in [
         ([job.pk], "without a terminal: add --yes"),
         ([job.pk, "--json"], "without a terminal: add --yes"),
-        (["--yes"], "Name jobs by their ids"),
-        (["--queue=q", "--limit=10001"], "at most 10,000 jobs"),
-        ([1, 2, "--limit=1"], "More ids are named"),
+        (["--yes"], "Specify job ids"),
+        (["--queue=q", "--limit=10001"], "At most 10,000 jobs"),
+        ([1, 2, "--limit=1"], "More ids were given"),
     ]:
         said = jobs(*verb.split(), *words)
         assert said.code == 2 and why in said.err
@@ -643,7 +643,7 @@ def test_what_makes_no_sense(jobs, monkeypatch, verb):
 
 
 def test_stats(jobs):
-    assert "No job waits or runs." in jobs("stats").out
+    assert ("There are no pending or running jobs.") in jobs("stats").out
     JobFactory.create_batch(2, queue="mail", run_at=DatabaseNow(-121))
     JobFactory(queue="mail", blocked=1, concurrency_key="k")
     JobFactory(queue="held")
@@ -690,7 +690,7 @@ def test_stats_say_where_they_stop(jobs, monkeypatch):
     JobFactory.create_batch(3, failed=True, task="import")
     out = jobs("stats").out
     lines = [line.split() for line in out.splitlines()]
-    assert lines[1][:2] == ["a", "2+"] and "of 2." in out
+    assert lines[1][:2] == ["a", "2+"] and "1 of 2 queues" in out
     assert "Failed within 1 hour: 2 jobs or more." in out
     assert lines[-1] == ["default", "import", "2+"]
     assert jobs("stats", "--json").json["queues"][0]["more"] == ["ready", "waiting"]
@@ -700,7 +700,7 @@ def test_stats_say_where_they_stop(jobs, monkeypatch):
 
 
 def test_workers(jobs):
-    assert jobs("workers").out == "There is no worker.\n"
+    assert jobs("workers").out == ("There are no workers.\n")
     make_worker(name="w1", exclude=["video"])
     make_worker(name="w2", last_seen_at=DatabaseNow(-100))
     JobFactory.create_batch(2, leased=True, worker="w1")
@@ -715,7 +715,7 @@ def test_workers(jobs):
 
 def test_schedules(jobs):
     none = jobs("schedules").out
-    assert none.startswith("There is no schedule. ") and "syncschedules" in none
+    assert none.startswith("There are no schedules. ") and "syncschedules" in none
     fine = a_schedule(every(minutes=10), args=[1, 2], name="a", ago=15 * STEP)
     tick(fine)
     broken = a_schedule(cron("5 4 * * *", tz="Europe/Paris"), name=f"b{EVIL}")
@@ -766,8 +766,8 @@ def test_a_schedule_from_put_to_remove(jobs):
     said = jobs("schedules", "put", "s", *given, '--options={"dedup": {"id": "d"}}')
     stored = Schedule.objects.get()
     assert stored.expression == "900" and local_time(stored.next_tick) in said.out
-    assert "is paused" in jobs("schedules", "pause", "s", "--by=ann").out
-    assert "paused already" in jobs("schedules", "pause", "s").out
+    assert "was paused" in jobs("schedules", "pause", "s", "--by=ann").out
+    assert "already paused" in jobs("schedules", "pause", "s").out
     assert Schedule.objects.get().paused_by == "ann"
     assert jobs("schedules", "resume", "s", "--json").json["changed"]
     pk = jobs("schedules", "run", "s", "--args=[3,4]", "--json").json["job"]
@@ -783,7 +783,7 @@ def test_a_schedule_from_put_to_remove(jobs):
         ("pause", 2, "pause NAME"),
         ("pause t", 1, "no schedule 't'"),
         ("remove s", 1, "The code declares"),
-        ("remove s --search=x", 2, "takes no --search"),
+        ("remove s --search=x", 2, "does not accept --search"),
         ("run s --args=[1]", 1, "don't fit"),
         ("put t --every=1h", 2, "needs --task"),
         ("put t --task=gone --every=1h", 2, "No task is registered"),
@@ -826,7 +826,7 @@ def test_a_database_that_refuses(jobs):
     with failing(OperationalError("gone"), times=9):
         said = jobs("list")
     assert said.code == 1
-    assert said.err == "The database 'default' refused: gone\n"
+    assert said.err == ("Error from the database 'default': gone\n")
 
 
 def test_colours(jobs, monkeypatch):

@@ -69,7 +69,7 @@ class Case(NamedTuple):
 
 
 CASES = {
-    "ready": Case(dispatch, None, "next", "ready", "has waited for", "1 due", True),
+    "ready": Case(dispatch, None, "next", "ready", '">waiting for', "1 due", True),
     "expired": Case(
         lambda: JobFactory(expires_at=DatabaseNow(-timedelta(seconds=1))),
         *(Obstacle.EXPIRED, "expired", "ready", ">expired<", "1 due"),

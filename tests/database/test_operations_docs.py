@@ -119,8 +119,8 @@ def test_why(capsys):
     exec(WHY, {"job": job, "Job": Job})
     assert (
         capsys.readouterr().out
-        == "No worker is alive: none was seen in the last minute. manage.py runjobs starts "
-        "one.\n"
+        == "No worker is alive: none was seen in the last minute. Start one with manage.py "
+        "runjobs.\n"
     )
     for part in ("job.why()", "Job.objects.why(41)", "job.awhy()"):
         assert part in WHY

@@ -58,7 +58,9 @@ def test_of_one_queue_and_database(said):
 
 
 def test_an_unknown_queue_is_asked_about(said, settings):
-    with pytest.raises(CommandError, match=r"names the queue 'mial' .* Misspelt"):
+    with pytest.raises(
+        CommandError, match=r"uses the queue 'mial'. Check the spelling"
+    ):
         said("--queue=mial")
     settings.LEASEQUEUE = {"QUEUES": {"mial": {}}}
     assert said("--queue=mial") == "Removed 0 jobs.\n"
@@ -91,14 +93,14 @@ def test_156_a_signal_ends_it_between_two_steps(said, monkeypatch):
 
     monkeypatch.setattr(deletes, "delete", delete)
     usual = signal.getsignal(signal.SIGTERM)
-    assert said() == "Removed 2 jobs: 2 succeeded.\nEnded early by SIGTERM.\n"
+    assert said() == "Removed 2 jobs: 2 succeeded.\nInterrupted by SIGTERM.\n"
     assert Job.objects.count() == 3
     assert signal.getsignal(signal.SIGTERM) is usual
 
 
 def test_a_refusal_of_the_database_is_told_in_a_sentence(said):
     lost = failing(OperationalError("gone"), match="leasequeue_job", times=9)
-    with lost, pytest.raises(CommandError, match="'default' refused: gone"):
+    with lost, pytest.raises(CommandError, match="'default': gone"):
         said()
 
 

@@ -31,15 +31,15 @@ def test_they_do_it_once_and_say_so(said):
     JobFactory(queue="mail")
     paused = said("pausequeue", "mail", "--by=ann", "--reason=The server is down.")
     assert paused.out == (
-        "Paused queue 'mail'. None of its jobs starts until 'manage.py resumequeue "
+        "Paused queue 'mail'. None of its jobs will start until you run 'manage.py resumequeue "
         "mail'.\n"
     )
     row = Queue.objects.get()
     assert (row.is_paused, row.paused_by) == (True, "ann")
     again = said("pausequeue", "mail", "--by=bob").out
     assert re.fullmatch(
-        r"Queue 'mail' is paused already, since \d{4}-\d\d-\d\d \d\d:\d\d:\d\d \w+ by "
-        r"ann: The server is down\.\n",
+        r"Queue 'mail' has already been paused since \d{4}-\d\d-\d\d \d\d:\d\d:\d\d \w+ by ann: "
+        r"The server is down\.\n",
         again,
     )
     assert said("resumequeue", "mail", "--by=cy").out == "Resumed queue 'mail'.\n"
@@ -67,7 +67,7 @@ def test_by_whom_unless_told(said, monkeypatch):
 def test_a_name_that_nothing_speaks_for_is_done_and_told(said, settings):
     for command in ("pausequeue", "resumequeue"):
         told = said(command, "mial's")
-        assert 'names the queue "mial\'s". Misspelt?' in told.err
+        assert 'uses the queue "mial\'s". Check the spelling.' in told.err
         assert "'default'" in told.err
     assert Queue.objects.filter(name="mial's").exists()
     settings.LEASEQUEUE = {"QUEUES": {"video": {"LEASE": 3600}}}
@@ -109,7 +109,7 @@ def test_what_can_not_be_done_is_an_error(said, command):
     with pytest.raises(CommandError, match="invalid choice: 'none such'"):
         said(command, "mail", "--database=none such")
     lost = failing(OperationalError("gone"), match="leasequeue_queue", times=9)
-    with lost, pytest.raises(CommandError, match="'default' refused: gone") as caught:
+    with lost, pytest.raises(CommandError, match="'default': gone") as caught:
         said(command, "mail")
     assert caught.value.returncode == 1
 

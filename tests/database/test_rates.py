@@ -366,7 +366,7 @@ def test_the_health_check_asks_for_a_worker_once_a_job_could_start(clock):
 def test_the_admin_shows_limits_and_the_wait(admin_client):
     _, second = dispatch(2)
     claim()
-    assert "waits for a limit" in admin_client.get("/admin/leasequeue/job/").text
+    assert "waiting for a limit" in admin_client.get("/admin/leasequeue/job/").text
     page = admin_client.get(f"/admin/leasequeue/job/{second}/change/").text
     assert "rate limit “k”" in page
     assert "&quot;per&quot;: 3600" in page

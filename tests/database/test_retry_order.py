@@ -139,7 +139,7 @@ def test_the_command_names_the_followers_that_stay_cancelled(stopped_chain):
     assert f"did not succeed: {c}." in command("retry", c, "--yes")
     answer = json.loads(command("retry", b, "--yes", "--json"))
     assert (answer["left_cancelled"], answer["cancelled_again"]) == ([c], [])
-    assert command("retry", c, "--yes") == "To run again: 1 job."
+    assert command("retry", c, "--yes") == "Requeued: 1 job."
 
 
 def test_the_list_of_cancelled_followers_is_bounded(stopped_chain, monkeypatch):

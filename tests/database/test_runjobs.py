@@ -178,7 +178,9 @@ def test_a_drain_of_only_unknown_queues_is_an_error(capsys, settings):
         call_command(*given, skip_checks=False)
         return capsys.readouterr().err
 
-    with pytest.raises(CommandError, match=r"no task or job uses:.* 'mial'\. Misspelt"):
+    with pytest.raises(
+        CommandError, match=r"no task or job uses:.* 'mial'\. Check the"
+    ):
         drain_here("--queues=mial")
     assert "nothing was due" in drain_here("--queues=mial,default")
     assert "nothing was due" in drain_here("--queues=mial,*")
@@ -212,7 +214,7 @@ def test_unknown_queues_are_told_once(settings, caplog):
             "--exclude=x",
             skip_checks=False,
         )
-    [line] = [r.getMessage() for r in caplog.records if "Misspelt" in r.getMessage()]
+    [line] = [r.getMessage() for r in caplog.records if "spelling" in r.getMessage()]
     assert "no task or job uses: 'defualt', 'mial'." in line
     assert "'default'" in line
     assert "'mail'" in line
@@ -298,7 +300,7 @@ def test_097_system_checks_that_need_a_database_do_not_keep_it_from_starting(
     job = tasks.add.dispatch(1, 1).job
     call_command("runjobs", "--in-process", "--drain", skip_checks=False)
     assert row(job)["status"] == Status.SUCCEEDED
-    assert "Some system checks were left out" in caplog.text
+    assert ("Some system checks were skipped") in caplog.text
 
 
 # --- Draining

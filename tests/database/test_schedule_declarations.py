@@ -205,7 +205,7 @@ def test_the_command(code, capsys):
     assert capsys.readouterr().out == "Added: s.\n"
     with mock.patch.object(registry, "autodiscover"):
         call_command("syncschedules")
-    assert capsys.readouterr().out == "Nothing to change.\n"
+    assert capsys.readouterr().out == ("No changes detected.\n")
     lost = failing(OperationalError("gone"), match="leasequeue_schedule", times=9)
     with lost, pytest.raises(CommandError, match="'default' refused: gone"):
         call_command("syncschedules")

@@ -370,7 +370,7 @@ def test_arguments_that_could_never_be():
 
 def test_queues_as_a_list_and_misspelt():
     tasks.note.using(queue="mail").dispatch("a")
-    with pytest.raises(ValueError, match=r"the queue 'mial'\. Misspelt"):
+    with pytest.raises(ValueError, match=r"the queue 'mial'\. Check the"):
         run_jobs(queues="mial")
     assert [one.word for one in run_jobs(queues=["mial", "mail"])] == ["succeeded"]
 

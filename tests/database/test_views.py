@@ -110,7 +110,7 @@ def test_a_database_that_can_not_be_asked(client, url, caplog):
         response = client.get(url, headers=bearer(TOKEN))
     assert response.status_code == 503
     assert json.loads(response.content) == {"status": "unknown"}
-    assert "could not be asked" in caplog.text
+    assert "could not be queried" in caplog.text
 
 
 @pytest.mark.parametrize("url", ["/probe/", "/numbers/"])

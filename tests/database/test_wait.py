@@ -97,7 +97,7 @@ def test_a_failed_job_raises_its_newest_error(wait):
 @pytest.mark.parametrize("errors", [[], "broken", ["broken"], [{}]])
 def test_a_failed_job_whose_error_was_not_kept(errors):
     job = JobFactory(failed=True, errors=errors)
-    with pytest.raises(JobFailed, match="has failed: its error was not kept"):
+    with pytest.raises(JobFailed, match="has failed: no error was recorded"):
         job.wait()
 
 

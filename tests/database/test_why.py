@@ -125,7 +125,7 @@ def test_failed():
 @pytest.mark.parametrize("broken", [[], "text", [7], [{"message": 7}]])
 def test_failed_with_errors_that_other_code_wrote(broken):
     cause = only(JobFactory(failed=True, errors=broken), Kind.FAILED)
-    assert cause.sentence.endswith("its error was not kept.")
+    assert cause.sentence.endswith("no error was recorded.")
 
 
 def test_cancelled():
@@ -187,7 +187,7 @@ def test_running_with_a_time_limit(settings, task, of_job, seconds):
 def test_running_and_superseded(state):
     cause = causes(JobFactory(**{state: True}, superseded_by=7))[1]
     assert (cause.kind, cause.data) == (Kind.SUPERSEDED, {"job": 7})
-    assert "cancelled instead of retried" in str(cause)
+    assert "cancelled instead of being retried" in str(cause)
 
 
 def test_a_job_that_is_delayed_in_a_new_round_awaits_no_retry():
@@ -235,7 +235,7 @@ def test_retry_later(worker):
     cause = only(job, Kind.RETRY_LATER)
     assert cause.data["exception_class"] == "builtins.OSError"
     assert (cause.data["attempts"], cause.data["max_attempts"]) == (1, 3)
-    assert "attempt 1 of 3 failed" in cause.sentence
+    assert "Attempt 1 of 3 failed" in cause.sentence
     assert cause.sentence.endswith("OSError: no route…")
 
 
@@ -284,8 +284,8 @@ def test_queue_paused(worker):
         "reason": "The server is down.",
     }
     assert cause.sentence == (
-        f"Its queue “default” is paused since {local_time(paused_at)}, by ann. "
-        "Reason: The server is down."
+        f"Its queue “default” has been paused since {local_time(paused_at)}, by ann. Reason: The "
+        "server is down."
     )
     Queue.objects.resume("default")
     assert kinds(job) == [Kind.NEXT]
@@ -349,7 +349,7 @@ def test_waits_for_a_group(worker):
     job = Job.objects.dispatch("tests.tasks.add", [1, 2], after_group="import:7").job
     cause = only(job, Kind.AWAITS_GROUP)
     assert cause.data == {"group": "import:7", "left": 2}
-    assert "of which 2 jobs wait or run" in cause.sentence
+    assert "which has 2 unfinished jobs" in cause.sentence
     Job.objects.filter(pk__in=[other.pk for other in others]).delete()
     assert "is done" in only(job, Kind.AWAITS_GROUP).sentence
 
@@ -375,7 +375,9 @@ def test_behind_earlier_jobs(worker):
     assert only(first, Kind.NEXT).data["ahead"] == 0
     JobFactory(priority=5)
     JobFactory(priority=7)
-    assert only(first, Kind.BEHIND).sentence == ("It waits behind 2 jobs of its queue.")
+    assert only(first, Kind.BEHIND).sentence == (
+        "It is waiting behind 2 jobs of its queue."
+    )
     second = JobFactory(run_at=first.run_at)
     assert only(second, Kind.BEHIND).data == {
         "ahead": 3,
@@ -521,9 +523,9 @@ def test_a_follower_tells_how_far_its_predecessors_are():
     first, second = JobFactory.create_batch(2)
     job, _ = Job.objects.dispatch("tests.tasks.add", [1, 2], after=[first, second])
     assert job.why()[0].kind is Kind.AWAITS_JOBS
-    assert f"2 jobs that have not ended yet, the oldest being job {first.pk}." in str(
-        job.why()[0]
-    )
+    assert (
+        f"2 jobs that have not finished yet, the oldest being job {first.pk}."
+    ) in str(job.why()[0])
     for status, words in ("succeeded", "will unblock it"), ("failed", "will cancel it"):
         Job.objects.exclude(pk=job.pk).update(
             status=status, finished_at=first.created_at

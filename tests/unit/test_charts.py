@@ -64,10 +64,10 @@ def test_gaps_and_words():
     assert [row["numbers"] for row in found["rows"]] == [["-", "1,200", "3", "1"]]
     texts = [column["text"].partition(": ")[2] for column in found["columns"]]
     assert texts == [
-        "not counted",
-        "not counted",
+        "no data",
+        "no data",
         "1,200 succeeded, 3 failed",
-        "not counted",
+        "no data",
     ]
 
 
@@ -81,7 +81,7 @@ def test_arrivals_are_a_line_on_the_scale_of_what_succeeded():
 
 def test_nothing_counted():
     found = chart(HOUR, bars(None, None))
-    assert found["summary"].startswith("Nothing is counted yet")
+    assert found["summary"].startswith("No data yet")
     assert found["rows"] == []
 
 

@@ -130,7 +130,7 @@ class Command(StrictCommand):
             for warning in found.warnings:
                 screen.text(f"Warning: {warning.sentence}")
             if found.is_well and not found.warnings:
-                screen.text("All is well.")
+                screen.text("No problems found.")
         if arguments["verbosity"] > 0:
             self._warn(database, limits, found)
         if not found.is_well:

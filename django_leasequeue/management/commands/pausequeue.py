@@ -79,13 +79,15 @@ class Command(QueueCommand):
     def act(self, queues: Any, name: str, by: str, arguments: dict[str, Any]) -> str:
         if queues.pause(name, by=by, reason=arguments["reason"]):
             return (
-                f"Paused queue {name!r}. None of its jobs starts until 'manage.py "
+                f"Paused queue {name!r}. None of its jobs will start until you run 'manage.py "
                 f"resumequeue {shlex.quote(name)}'."
             )
         row = queues.filter(name=name).paused().first()
         if row is None:
-            return f"Queue {name!r} was paused, and somebody has resumed it just now."
+            return (
+                f"Queue {name!r} was paused, but has just been resumed by someone else."
+            )
         since = local_time(row.paused_at)
         by = f" by {row.paused_by}" if row.paused_by else ""
         why = f": {row.reason}" if row.reason else "."
-        return f"Queue {name!r} is paused already, since {since}{by}{why}"
+        return f"Queue {name!r} has already been paused since {since}{by}{why}"

@@ -59,13 +59,13 @@ class Command(StrictCommand):
             queues = [arguments["queue"]] if arguments["queue"] and not counts else []
             if unknown_queues(queues, jobs):
                 raise CommandError(
-                    f"No task names the queue {arguments['queue']!r} and no job is in it. "
-                    f"Misspelt? The tasks' own queues are {tasks_own()}."
+                    f"No task or job uses the queue {arguments['queue']!r}. Check the spelling. "
+                    f"The tasks declare these queues: {tasks_own()}."
                 )
         if arguments["verbosity"] > 0:
             self.stdout.write(_sentence(counts, arguments["dry_run"]))
             if stop.asked:
-                self.stdout.write(f"Ended early by {stop.why}.")
+                self.stdout.write(f"Interrupted by {stop.why}.")
 
 
 def _sentence(counts: Counter[str], dry_run: bool) -> str:

@@ -77,14 +77,14 @@ class Command(StrictCommand):
             "--queues",
             action=JoinWithCommas,
             default="*",
-            help="Queues to take jobs from, in strict order, separated by commas; * stands "
-            "for every queue not named. May be given several times. Default: *",
+            help="Queues to claim jobs from, in strict order, separated by commas; * means all "
+            "other queues. May be given several times. Default: *",
         )
         parser.add_argument(
             "--exclude",
             action=JoinWithCommas,
             default="",
-            help="Queues never to take jobs from, separated by commas. May be given several "
+            help="Queues never to claim jobs from, separated by commas. May be given several "
             "times.",
         )
         parser.add_argument(
@@ -94,14 +94,14 @@ class Command(StrictCommand):
             "--threads",
             action=LastWins,
             type=int,
-            help="How many synchronous jobs each process runs at once.",
+            help="How many synchronous jobs each process runs concurrently.",
         )
         parser.add_argument(
             "--async-tasks",
             action=LastWins,
             type=int,
-            help="How many async jobs each process runs at once, in addition to --threads. A "
-            "process stops claiming jobs of both kinds while either limit is reached.",
+            help="How many async jobs each process runs concurrently, in addition to --threads. "
+            "A process stops claiming jobs of both kinds while either limit is reached.",
         )
         parser.add_argument(
             "--drain",
@@ -181,7 +181,7 @@ class Command(StrictCommand):
                 with untraced():
                     super().check(*args, **kwargs)
         except (InterfaceError, OperationalError) as error:
-            log.logger.warning("Some system checks were left out: %s", error)
+            log.logger.warning("Some system checks were skipped: %s", error)
 
     def handle(self, *args: Any, **arguments: Any) -> None:
         """Run the worker to its end. Raise CommandError if a drained job failed."""
@@ -216,7 +216,7 @@ class Command(StrictCommand):
         try:
             left = worker.run()
         except TooManyThreads as error:
-            raise CommandError(f"{error} Give --threads a smaller number.") from error
+            raise CommandError(f"{error} Use a lower value for --threads.") from error
         finally:
             # The last lines of the log come before the summary.
             output.flush(worker.stop.seconds_left(options.shutdown_timeout))
@@ -290,8 +290,8 @@ def _worker_class(
         )
     if not os.environ.get("DJANGO_SETTINGS_MODULE"):
         raise CommandError(
-            "Child processes find the project by DJANGO_SETTINGS_MODULE, which is not "
-            "set. Set it, or use --in-process."
+            "Child processes load the project from DJANGO_SETTINGS_MODULE, which is not set. Set "
+            "it, or use --in-process."
         )
     if not is_as_configured(connections[options.database]):
         raise CommandError(
@@ -434,8 +434,8 @@ def _refuse_child_options(arguments: dict[str, Any]) -> None:
         names.append("processes")
     if names:
         raise CommandError(
-            f"{_flag(names[0])} needs child processes, which this system can't supervise. "
-            "Leave it out, and jobs run as with --in-process."
+            f"{_flag(names[0])} needs child processes, which this system can't supervise. Omit it "
+            "to run jobs as with --in-process."
         )
 
 
@@ -474,13 +474,13 @@ def warn_of_unknown_queues(options: WorkerOptions) -> None:
         and len(unknown) == len(selection.named)
     ):
         raise CommandError(
-            f"--queues names only queues that no task or job uses: {names}. Misspelt? The "
-            f"tasks' own queues are {tasks_own()}. To use another queue, add it to the QUEUES "
-            "setting."
+            f"--queues names only queues that no task or job uses: {names}. Check the spelling. "
+            f"The tasks declare these queues: {tasks_own()}. To use another queue, add it to the "
+            "QUEUES setting."
         )
     logger.warning(
-        "--queues names queues that no task or job uses: %s. Misspelt? The tasks' own "
-        "queues are %s.",
+        "--queues names queues that no task or job uses: %s. Check the spelling. The tasks "
+        "declare these queues: %s.",
         names,
         tasks_own(),
         extra={"queues": unknown},

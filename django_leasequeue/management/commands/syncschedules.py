@@ -36,7 +36,7 @@ class Command(StrictCommand):
             for word, names in done._asdict().items()
             if names and word not in ("clashing", "busy")
         ]
-        Screen(self.stdout).text("\n".join(said) or "Nothing to change.", lines=True)
+        Screen(self.stdout).text("\n".join(said) or "No changes detected.", lines=True)
         for name in sorted(done.clashing):
             self.stderr.write(
                 f"The schedule {name} was created in the admin or by put(), so its declaration "
@@ -44,5 +44,5 @@ class Command(StrictCommand):
             )
         for name in sorted(done.busy):
             self.stderr.write(
-                f"Another process is changing the schedule {name}: run this again."
+                f"Another process is changing the schedule {name}. Run this command again."
             )

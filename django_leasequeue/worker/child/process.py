@@ -90,7 +90,7 @@ def work(bootstrap: Bootstrap, failure: BaseException | None, early: list[int]) 
         try:
             left = _work(options, reports, stop, wakeup, bootstrap)
         except TooManyThreads as error:
-            log.logger.error("%s Give --threads a smaller number.", error)
+            log.logger.error("%s Use a lower value for --threads.", error)
             exit_worker(1)
         reports.leaving()
         if left or not output.flush(stop.seconds_left(options.shutdown_timeout)):

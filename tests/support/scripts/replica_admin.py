@@ -61,10 +61,10 @@ def main():
         url = re.findall(rf"/{model}/[^/\"?]+/change/", page(f"/{model}/"))[0]
         page(url)
     done("run", job, "1 job is due now.")
-    done("release", held, "waits again.")
-    done("cancel", job, "1 job is cancelled.")
+    done("release", held, "and requeued.")
+    done("cancel", job, "1 job was cancelled.")
     done("retry", ended, "will run again.")
-    done("remove", ended, "1 job is deleted.")
+    done("remove", ended, "1 job was deleted.")
     for verb in ("cancel", "retry", "remove"):
         html = page(f"/job/{held.pk}/{verb}/")
         page(f"/job/{held.pk}/{verb}/", fields(html))
