@@ -17,7 +17,7 @@ from django.db.models import Count
 from django.db.models.functions import Coalesce
 
 from django_leasequeue import Dedup, clock, db
-from django_leasequeue.jobs import dispatch as dispatch_module
+from django_leasequeue.jobs.dedup_pass import DedupPass
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.models import Job
@@ -190,11 +190,12 @@ def kind_of(sql):
 @contextmanager
 def broken_order():
     """Let a dispatch lock its owner through the dedup index, as it must not."""
-    one_pass = dispatch_module._pass_one
+    run = DedupPass.run
 
-    def locking(rows, wanted, deadline, hidden):
+    def run_with_locking_read(dedup_pass):
+        dedup_pass.use_locking_read = dedup_pass.in_caller_transaction = True
         with transaction.atomic():
-            return one_pass(rows, wanted, deadline, True)
+            return run(dedup_pass)
 
-    with mock.patch.object(dispatch_module, "_pass_one", locking):
+    with mock.patch.object(DedupPass, "run", run_with_locking_read):
         yield

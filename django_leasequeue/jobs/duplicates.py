@@ -7,23 +7,24 @@ dispatch never waits for a lock, since such a dispatch has nothing else to do.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Collection
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from django.db import transaction
-from django.db.models import F, QuerySet, Value
+from django.db.models import F, Q, QuerySet, Value
 from django.db.models.functions import Greatest
 
-from django_leasequeue import db
+from django_leasequeue import db, dedup
 from django_leasequeue.concurrency import slots
-from django_leasequeue.dedup import DispatchOutcome, released
+from django_leasequeue.dedup import DispatchOutcome, released, with_window
 from django_leasequeue.exceptions import DedupConflict, UnknownTask
 from django_leasequeue.fields import UTCDateTimeField
 from django_leasequeue.jobs import deferred, expiry, row_updates
 from django_leasequeue.jobs.actions import RERUN_FOR
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.job_spec import PreparedJob
+from django_leasequeue.tasks.job_spec import DedupKey, PreparedJob
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -34,34 +35,110 @@ COUNTING = 0.25
 # A job that was claimed longer than this before its expiry has started or is pending again by then:
 # workers give back within two seconds what they can't start.
 _CLAIMED_AHEAD = timedelta(seconds=10)
+# Ids in one IN list: below SQLite's former limit of 999 parameters.
+MAX_IDS_PER_QUERY = 500
+
+Holders: TypeAlias = "dict[DedupKey, Job]"
 
 
 # Which job has the id
 
 
-def find_holder(
-    rows: QuerySet[Job], wanted: PreparedJob, *, locking: bool = False
-) -> Any:
-    """Return the job that has the wanted id, whether it still holds it or not; else None.
+def group_by_key(batch: list[PreparedJob]) -> dict[DedupKey, list[PreparedJob]]:
+    """Return the dispatches that have a dedup id, in order, by queue and id."""
+    by_key: dict[DedupKey, list[PreparedJob]] = {}
+    for prepared in batch:
+        if (key := prepared.key) is not None:
+            by_key.setdefault(key, []).append(prepared)
+    return by_key
 
-    `locking`: by a locking read, which on InnoDB sees rows that the transaction's snapshot
-    hides.
+
+def find_holders(
+    rows: QuerySet[Job], keys: Collection[DedupKey], *, locking: bool = False
+) -> Holders:
+    """Return the jobs that have these dedup ids, whether they still hold them or not.
+
+    `locking`: use a locking read, which on InnoDB sees rows that the transaction's snapshot hides.
     """
-    queue, dedup_id = wanted.values["queue"], wanted.rules.id
-    return db.find_holder(rows, queue, dedup_id, locking=locking)
+    if len(keys) == 1:
+        # For one row, building a query with the ORM takes longer than running it.
+        [key] = keys
+        holder = db.find_holder(rows, *key, locking=locking)
+        return {} if holder is None else {key: holder}
+    ids_by_queue = defaultdict(list)
+    for queue, dedup_id in sorted(keys):
+        ids_by_queue[queue].append(dedup_id)
+    holders: list[Job] = []
+    for queue, ids in ids_by_queue.items():
+        for start in range(0, len(ids), MAX_IDS_PER_QUERY):
+            chunk = ids[start : start + MAX_IDS_PER_QUERY]
+            query = with_window(rows.filter(queue=queue, dedup_id__in=chunk)).order_by()
+            holders += query.select_for_update() if locking else query
+    return _index_by_key(holders)
 
 
-def check_task(holder: Job, wanted: PreparedJob) -> None:
+def lock_holders(
+    rows: QuerySet[Job], holders: list[Job], is_fresh: bool
+) -> Holders | None:
+    """Lock holders by ascending primary key and return them as they are now.
+
+    `is_fresh`: whether they were read as last committed, rather than from an older snapshot.
+    Returns None if one has changed since; then the current transaction, or its savepoint, is
+    rolled back, so that no lock stays on a row that a worker may have claimed.
+    """
+    annotated = with_window(rows)
+    holders = sorted(holders, key=lambda holder: holder.pk)
+    locked: list[Job] = []
+    for start in range(0, len(holders), MAX_IDS_PER_QUERY):
+        chunk = holders[start : start + MAX_IDS_PER_QUERY]
+        ids = [holder.pk for holder in chunk]
+        if not is_fresh:
+            # The snapshot may be old; a locked row is read as it is now.
+            locked += db.lock_rows(annotated.filter(pk__in=ids))
+            continue
+        unchanged = Q()
+        for status in {holder.status for holder in chunk}:
+            with_status = [holder.pk for holder in chunk if holder.status == status]
+            # A row whose id or queue was changed has another key, by which it is returned.
+            unchanged |= Q(pk__in=with_status, status=status, dedup_id__isnull=False)
+        found = db.lock_if_unchanged(annotated, ids, unchanged)
+        if len(found) < len(ids):
+            transaction.set_rollback(True, using=rows.db)
+            return None
+        locked += found
+    ids = [holder.pk for holder in locked]
+    if deferred.apply_now(rows, ids):
+        locked = db.lock_rows(db.with_ids(annotated, ids))
+    return _index_by_key(locked)
+
+
+def _index_by_key(jobs: list[Job]) -> Holders:
+    return {(job.queue, job.dedup_id): job for job in jobs if job.dedup_id is not None}
+
+
+def check_tasks(holders: Holders, by_key: dict[DedupKey, list[PreparedJob]]) -> None:
+    """Raise DedupConflict if an id is dispatched for two tasks, or held by another task's job."""
+    for (queue, dedup_id), dispatches in by_key.items():
+        holder = holders.get((queue, dedup_id))
+        first_task = dispatches[0].values["task"]
+        for prepared in dispatches:
+            if holder is not None and dedup.holds(holder):
+                check_task(holder, prepared)
+            elif (task := prepared.values["task"]) != first_task:
+                raise DedupConflict(dedup_id, queue, task, None, first_task)
+
+
+def check_task(holder: Job, prepared: PreparedJob) -> None:
     """Raise DedupConflict if the holder is a job of another task."""
     try:
         name = registry.get(holder.task).name
     except UnknownTask:
         name = holder.task
-    if name != wanted.values["task"]:
+    if name != prepared.values["task"]:
         raise DedupConflict(
-            wanted.rules.id,
-            wanted.values["queue"],
-            wanted.values["task"],
+            prepared.rules.id,
+            prepared.values["queue"],
+            prepared.values["task"],
             holder.pk,
             holder.task,
         )
@@ -77,47 +154,50 @@ class DuplicateAction(NamedTuple):
     columns: dict[str, Any]
 
 
-def action_for(wanted: PreparedJob, holder: Job) -> DuplicateAction:
+def action_for(prepared: PreparedJob, holder: Job) -> DuplicateAction:
     """Return what the rules of the dispatch do to this holder.
 
     All that is asked for and possible is done; the outcome names the first that applies of
     rerun, replaced, extended, skipped.
     """
-    asked = wanted.rules
+    rules = prepared.rules
     outcome = DispatchOutcome.SKIPPED
     columns: dict[str, Any] = {}
-    if asked.extend and holder.dedup_ttl is not None:
+    if rules.extend and holder.dedup_ttl is not None:
         outcome = DispatchOutcome.EXTENDED
         columns["dedup_until"] = db.DatabaseNow(holder.dedup_ttl)
-    if holder.status == Status.PENDING and asked.replace:
+    if holder.status == Status.PENDING and rules.replace:
         outcome = DispatchOutcome.REPLACED
-        columns |= {"args": wanted.values["args"], "kwargs": wanted.values["kwargs"]}
-        columns |= _key_columns(wanted, holder)
+        columns |= {
+            "args": prepared.values["args"],
+            "kwargs": prepared.values["kwargs"],
+        }
+        columns |= _key_columns(prepared, holder)
         # The new arguments are good for as long as their own dispatch says.
-        columns["expires_at"] = wanted.expires_at
+        columns["expires_at"] = prepared.expires_at
         if holder.claims and holder.steps.filter(round=holder.round).exists():
             # The steps were recorded with the old arguments.
             columns |= row_updates.reset_columns()
-        if asked.postpone:
-            columns["run_at"] = wanted.run_at or db.DatabaseNow(wanted.delay)
+        if rules.postpone:
+            columns["run_at"] = prepared.run_at or db.DatabaseNow(prepared.delay)
             if holder.concurrency_key is not None or holder.limits is not None:
                 # It need not wait for a limit before it is due.
                 columns["blocked"] = row_updates.without_limit_wait(
-                    wanted.values["limits"]
+                    prepared.values["limits"]
                 )
-    if holder.status == Status.RUNNING and asked.rerun:
+    if holder.status == Status.RUNNING and rules.rerun:
         outcome = DispatchOutcome.RERUN
         columns["rerun"] = True
         if holder.superseded_by is not None:
             columns["superseded_by"] = None  # the rerun is newer than that job
-        if asked.replace:
+        if rules.replace:
             columns |= {
-                "next_args": wanted.values["args"],
-                "next_kwargs": wanted.values["kwargs"],
+                "next_args": prepared.values["args"],
+                "next_kwargs": prepared.values["kwargs"],
             }
     elif holder.expires_at is not None and _may_expire_while_claimed(holder):
         # It stands in for this dispatch, whose work would be lost with it.
-        columns["expires_at"] = _later_expiry(wanted)
+        columns["expires_at"] = _later_expiry(prepared)
     return DuplicateAction(outcome, columns)
 
 
@@ -128,16 +208,16 @@ def _may_expire_while_claimed(holder: Job) -> bool:
     """
     return (
         holder.status == Status.RUNNING
-        and holder.expires_at is not None
         and holder.started_at is not None
+        and holder.expires_at is not None
         and holder.started_at == holder.last_attempted_at
         and holder.expires_at - holder.started_at < _CLAIMED_AHEAD
     )
 
 
-def _later_expiry(wanted: PreparedJob) -> Greatest | None:
+def _later_expiry(prepared: PreparedJob) -> Greatest | None:
     """Return the later of the row's expiry and that of the dispatch; None is never."""
-    new, field = wanted.expires_at, UTCDateTimeField()
+    new, field = prepared.expires_at, UTCDateTimeField()
     if new is None:
         return None
     if isinstance(new, datetime):
@@ -145,44 +225,50 @@ def _later_expiry(wanted: PreparedJob) -> Greatest | None:
     return Greatest("expires_at", new, output_field=field)
 
 
-def _key_columns(wanted: PreparedJob, holder: Job) -> dict[str, Any]:
+def _key_columns(prepared: PreparedJob, holder: Job) -> dict[str, Any]:
     """Return the columns of the limits that the new arguments make, if they differ."""
     names = ("concurrency_key", "concurrency_limit", "limits")
-    columns = {name: wanted.values[name] for name in names}
+    columns = {name: prepared.values[name] for name in names}
     if all(getattr(holder, name) == value for name, value in columns.items()):
         return {}
     # It need not wait for the old limits any more.
     return {**columns, "blocked": row_updates.without_limit_wait(columns["limits"])}
 
 
-def needs_lock(holder: Job, wanted: PreparedJob, inside: bool) -> bool:
-    """Whether the dispatch has to lock this holder, which still holds its id.
+def needs_lock(
+    holder: Job, dispatches: list[PreparedJob], in_caller_transaction: bool
+) -> bool:
+    """Return whether these dispatches have to lock the holder, to change it or to take its id.
 
-    Every change is made under the lock, with one exception `inside` the caller's transaction: the
+    Every change is made under the lock, with one exception inside the caller's transaction: the
     window of a running job is extended after the commit, so that its worker can go on renewing.
     """
-    columns = action_for(wanted, holder).columns
-    if not inside:
+    if not dedup.holds(holder):
+        return True
+    columns = {
+        name for prepared in dispatches for name in action_for(prepared, holder).columns
+    }
+    if not in_caller_transaction:
         return bool(columns)
     if holder.status == Status.RUNNING:
-        return bool(columns.keys() - {"dedup_until"})
+        return bool(columns - {"dedup_until"})
     # A pending job must not start before it can see what the caller has written.
     return bool(columns) or holder.status not in FINAL
 
 
 def write_locked(
-    rows: QuerySet[Job], holder: Job, wanted: PreparedJob, answer: DuplicateAction
+    rows: QuerySet[Job], holder: Job, prepared: PreparedJob, action: DuplicateAction
 ) -> None:
     """Change a holder that the transaction has locked, and count the dispatch."""
-    if answer.outcome is DispatchOutcome.REPLACED and not wanted.rules.postpone:
-        expiry.refuse_if_holder_is_due_too_late(rows.db, holder, wanted)
-    if "blocked" in answer.columns and holder.concurrency_key is not None:
+    if action.outcome is DispatchOutcome.REPLACED and not prepared.rules.postpone:
+        expiry.refuse_if_holder_is_due_too_late(rows.db, holder, prepared)
+    if "blocked" in action.columns and holder.concurrency_key is not None:
         # Other jobs of the key may have waited for this one to try first.
         slots.freed_on_commit(rows, {holder.concurrency_key: 1})
-    db.with_ids(rows, [holder.pk]).update(**answer.columns, **_counted())
-    if "expires_at" in answer.columns and wanted.expires is not None:
-        expiry.plan_checks(rows, {holder.pk: wanted.expires})
-    _show(holder, answer.columns | _counted())
+    db.with_ids(rows, [holder.pk]).update(**action.columns, **_counted())
+    if "expires_at" in action.columns and prepared.expires is not None:
+        expiry.plan_checks(rows, {holder.pk: prepared.expires})
+    _show(holder, action.columns | _counted())
 
 
 def extend_on_commit(rows: QuerySet[Job], holder: Job) -> None:
@@ -207,11 +293,29 @@ def extend_on_commit(rows: QuerySet[Job], holder: Job) -> None:
     _show(holder, columns)
 
 
-def count_on_commit(rows: QuerySet[Job], holder: Job) -> None:
-    """Count a skipped dispatch after the caller's commit, if any, unless the row stays locked."""
+def count_locked(rows: QuerySet[Job], skipped: Counter[Job]) -> None:
+    """Count the skipped dispatches of holders that the transaction has locked."""
+    for times, ids in _group_by_count(skipped).items():
+        db.with_ids(rows, ids).update(**_counted(times))
+    for holder in skipped:
+        _show(holder, _counted())
+
+
+def count_on_commit(rows: QuerySet[Job], skipped: Counter[Job]) -> None:
+    """Count skipped dispatches after the commit, if any, except on rows that stay locked."""
+    if not skipped:
+        return
 
     def count() -> None:
-        if db.count_skipped(rows, holder.pk, COUNTING):
+        if skipped.total() == 1:
+            # This takes one statement, where update_free() needs a transaction.
+            [holder] = skipped
+            if not db.count_skipped(rows, holder.pk, COUNTING):
+                return
+        else:
+            for times, ids in _group_by_count(skipped).items():
+                db.update_free(rows, ids, _counted(times), COUNTING)
+        for holder in skipped:
             _show(holder, _counted())
 
     if transaction.get_connection(rows.db).in_atomic_block:
@@ -220,24 +324,11 @@ def count_on_commit(rows: QuerySet[Job], holder: Job) -> None:
         count()
 
 
-def count_many(
-    rows: QuerySet[Job], skipped: Counter[Any], *, unlocked: set[int]
-) -> None:
-    """Count skipped dispatches by job: of locked jobs now, of the others after the commit."""
-    now: dict[int, list[int]] = defaultdict(list)
-    later: dict[int, list[int]] = defaultdict(list)
+def _group_by_count(skipped: Counter[Job]) -> dict[int, list[int]]:
+    ids_by_count = defaultdict(list)
     for holder, times in skipped.items():
-        (later if holder.pk in unlocked else now)[times].append(holder.pk)
-        _show(holder, _counted())
-    for times, ids in now.items():
-        db.with_ids(rows, ids).update(**_counted(times))
-
-    def count_free() -> None:
-        for times, ids in later.items():
-            db.update_free(rows, ids, _counted(times), COUNTING)
-
-    if later:
-        db.on_commit(count_free, using=rows.db)
+        ids_by_count[times].append(holder.pk)
+    return ids_by_count
 
 
 def _counted(times: int = 1) -> dict[str, Any]:
@@ -257,7 +348,7 @@ def _show(holder: Job, columns: dict[str, Any]) -> None:
             setattr(holder, name, value)
 
 
-def release_ids(rows: QuerySet[Job], holders: list[Any]) -> None:
+def release_ids(rows: QuerySet[Job], holders: list[Job]) -> None:
     """Take the dedup ids from jobs that hold them no longer, and that the caller has locked."""
     expiry.cancel_holders(rows, holders)
     db.with_ids(rows, [holder.pk for holder in holders]).update(**released())

@@ -18,6 +18,7 @@ from django.db.models import F, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.jobs import expiry
+from django_leasequeue.jobs.supersede import supersede
 from django_leasequeue.states import Blocked
 from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.job_spec import PreparedJob, Series
@@ -39,56 +40,63 @@ _now = lru_cache(db.DatabaseNow)
 
 
 def insert(
-    rows: QuerySet[Job], wanted: PreparedJob, seconds: float | None = None
-) -> Any:
+    rows: QuerySet[Job], prepared: PreparedJob, seconds: float | None = None
+) -> Job:
     """Insert one job and return it.
 
     `seconds`: how long it may wait for a rival of its dedup id, in autocommit mode.
     """
-    columns = _columns(_new_nonce(), wanted)
+    columns = _columns(_new_nonce(), prepared)
     if seconds is not None:
         columns["created_at"] = db.BoundedNow(seconds)
     with _explained(rows):
         columns |= db.insert_row(rows, columns, TEXTS)
-    return _job(rows, wanted, columns)
+    return _job(rows, prepared, columns)
 
 
-def insert_many(rows: QuerySet[Job], wanted: list[PreparedJob]) -> list[Any]:
+def insert_new(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Job]:
+    """Insert jobs with all that belongs to them except their dependencies; return them."""
+    jobs = insert_many(rows, batch)
+    store_group_waits(rows, batch, jobs)
+    store_expiries(rows, batch, jobs)
+    supersede(rows, batch, jobs)
+    return jobs
+
+
+def insert_many(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Job]:
     """Insert jobs, in the transaction at hand, and return them with their ids.
 
-    Ids ascend in the order of `wanted`. Dedup ids are taken in sorted order, so that two
+    Ids ascend in the order of `batch`. Dedup ids are taken in sorted order, so that two
     batches with the same ones never deadlock.
     """
-    keyed = [place for place, one in enumerate(wanted) if one.key is not None]
-    ordered = sorted(keyed, key=lambda place: wanted[place].key or ())
+    keyed = [index for index, prepared in enumerate(batch) if prepared.key is not None]
+    ordered = sorted(keyed, key=lambda index: batch[index].key or ())
     with _explained(rows):
         # Without row locks, as on SQLite, one transaction writes at a time.
         if ordered == keyed or not db.has_row_locks(rows):
-            return _insert_in_chunks(rows, wanted)
-        new = list(map(partial(_columns, _new_nonce()), wanted))
+            return _insert_in_chunks(rows, batch)
+        new = list(map(partial(_columns, _new_nonce()), batch))
         if db.can_update_in_order(rows):
-            _insert_then_give_ids(rows, wanted, new, [new[place] for place in ordered])
+            _insert_then_give_ids(rows, batch, new, [new[index] for index in ordered])
         else:
-            ids = db.reserve_ids(rows, len(new)) or _reserve_by_insert(
-                rows, wanted, new
-            )
+            ids = db.reserve_ids(rows, len(new)) or _reserve_by_insert(rows, batch, new)
             for columns, pk in zip(new, ids, strict=True):
                 columns["id"] = pk
             unkeyed = sorted(set(range(len(new))).difference(keyed))
             order = [*ordered, *unkeyed]
             _insert_in_order(
                 rows,
-                [wanted[place] for place in order],
-                [new[place] for place in order],
+                [batch[index] for index in order],
+                [new[index] for index in order],
             )
-    return [_job(rows, *pair) for pair in zip(wanted, new, strict=True)]
+    return [_job(rows, *pair) for pair in zip(batch, new, strict=True)]
 
 
-def insert_series(rows: QuerySet[Job], series: Series) -> list[Any]:
+def insert_series(rows: QuerySet[Job], series: Series) -> list[Job]:
     """Insert the jobs of a series, all or none, and return them with their ids."""
     shared = _columns(_new_nonce(), series.first)
     sizes = list(map(add, map(len, series.args), map(len, series.kwargs)))
-    jobs: list[Any] = []
+    jobs: list[Job] = []
     with _explained(rows), db.write_transaction(rows):
         for start, end in _chunks(sizes):
             texts = {"args": series.args[start:end], "kwargs": series.kwargs[start:end]}
@@ -98,7 +106,7 @@ def insert_series(rows: QuerySet[Job], series: Series) -> list[Any]:
 
 def _insert_alike(
     rows: QuerySet[Job], columns: dict[str, Any], texts: dict[str, list[str]]
-) -> list[Any]:
+) -> list[Job]:
     """Insert jobs that have the same `columns`, and each its own `texts`; return them."""
     count, mark = len(texts["args"]), _mark(rows)
     shared = columns | mark
@@ -108,10 +116,10 @@ def _insert_alike(
     return db.inserted_alike(rows, shared, own | {"id": ids})
 
 
-def _insert_in_chunks(rows: QuerySet[Job], wanted: list[PreparedJob]) -> list[Any]:
+def _insert_in_chunks(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Job]:
     jobs = []
-    for start, end in _chunks([one.size for one in wanted]):
-        some = wanted[start:end]
+    for start, end in _chunks([prepared.size for prepared in batch]):
+        some = batch[start:end]
         new = list(map(partial(_columns, _new_nonce()), some))
         _insert_chunk(rows, new)
         jobs += [_job(rows, *pair) for pair in zip(some, new, strict=True)]
@@ -119,14 +127,14 @@ def _insert_in_chunks(rows: QuerySet[Job], wanted: list[PreparedJob]) -> list[An
 
 
 def _insert_in_order(
-    rows: QuerySet[Job], wanted: list[PreparedJob], new: list[dict[str, Any]]
+    rows: QuerySet[Job], batch: list[PreparedJob], new: list[dict[str, Any]]
 ) -> None:
-    for start, end in _chunks([one.size for one in wanted]):
+    for start, end in _chunks([prepared.size for prepared in batch]):
         _insert_chunk(rows, new[start:end])
 
 
 def _reserve_by_insert(
-    rows: QuerySet[Job], wanted: list[PreparedJob], new: list[dict[str, Any]]
+    rows: QuerySet[Job], batch: list[PreparedJob], new: list[dict[str, Any]]
 ) -> list[int]:
     """Return unused ids for these jobs, by inserting them without dedup ids and rolling back.
 
@@ -134,21 +142,21 @@ def _reserve_by_insert(
     """
     drafts: list[dict[str, Any]] = [columns | {"dedup_id": None} for columns in new]
     with transaction.atomic(using=rows.db):
-        _insert_in_order(rows, wanted, drafts)
+        _insert_in_order(rows, batch, drafts)
         transaction.set_rollback(True, using=rows.db)
     return [draft["id"] for draft in drafts]
 
 
 def _insert_then_give_ids(
     rows: QuerySet[Job],
-    wanted: list[PreparedJob],
+    batch: list[PreparedJob],
     new: list[dict[str, Any]],
     ordered: list[dict[str, Any]],
 ) -> None:
     """Insert jobs without their dedup ids, then write these in the order of `ordered`."""
     for columns in ordered:
         columns |= {"dedup_id": None, "released_dedup_id": columns["dedup_id"]}
-    _insert_in_order(rows, wanted, new)
+    _insert_in_order(rows, batch, new)
     for start in range(0, len(ordered), ROWS):
         some = ordered[start : start + ROWS]
         db.update_in_order(
@@ -203,14 +211,14 @@ def _new_nonce() -> int:
     return secrets.randbits(53)
 
 
-def _columns(nonce: int, wanted: PreparedJob) -> dict[str, Any]:
+def _columns(nonce: int, prepared: PreparedJob) -> dict[str, Any]:
     """Return a job's row by column, without columns that have their default."""
-    values, texts, dedup = wanted.values, wanted.texts, wanted.dedup
+    values, texts, dedup = prepared.values, prepared.texts, prepared.dedup
     columns = {
         **{name: value for name, value in values.items() if value},
         "args": texts["args"],
         "priority": values["priority"],
-        "run_at": wanted.run_at or (_now(wanted.delay) if wanted.delay else _NOW),
+        "run_at": prepared.run_at or (_now(prepared.delay) if prepared.delay else _NOW),
         "created_at": _NOW,
         "nonce": nonce,
     }
@@ -223,32 +231,32 @@ def _columns(nonce: int, wanted: PreparedJob) -> dict[str, Any]:
             columns["dedup_until"] = _now(dedup.window)
     if values["limits"]:
         columns["blocked"] = Blocked.NO_BUT_LIMITED.value
-    if wanted.made_by is not None:
-        columns |= wanted.made_by
-    if wanted.after_group is not None:
+    if prepared.made_by is not None:
+        columns |= prepared.made_by
+    if prepared.after_group is not None:
         columns["blocked"] = (
             Blocked.LIMITED_AWAITS_GROUP if values["limits"] else Blocked.AWAITS_GROUP
         ).value
-    if wanted.follows is not None:
+    if prepared.follows is not None:
         columns["blocked"] = Blocked.AWAITS_JOBS.value
-    if wanted.dispatched_by is not None:
-        columns["dispatched_by"] = wanted.dispatched_by
-    if wanted.timeout is not None:
-        columns["timeout"] = wanted.timeout
-    if wanted.expires is not None:
-        columns["expires_at"] = wanted.expires_at
-    if wanted.trace_context is not None:
-        columns["trace_context"] = wanted.trace_context
+    if prepared.dispatched_by is not None:
+        columns["dispatched_by"] = prepared.dispatched_by
+    if prepared.timeout is not None:
+        columns["timeout"] = prepared.timeout
+    if prepared.expires is not None:
+        columns["expires_at"] = prepared.expires_at
+    if prepared.trace_context is not None:
+        columns["trace_context"] = prepared.trace_context
     return columns
 
 
-def _job(rows: QuerySet[Job], wanted: PreparedJob, columns: dict[str, Any]) -> Any:
+def _job(rows: QuerySet[Job], prepared: PreparedJob, columns: dict[str, Any]) -> Job:
     """Return the job of a row that was inserted.
 
     Columns that the database computed are deferred: they are read when they are first used,
     so that a dispatch costs no second statement.
     """
-    return db.inserted(rows, columns | wanted.values)
+    return db.inserted(rows, columns | prepared.values)
 
 
 @contextmanager
@@ -269,10 +277,13 @@ def _explained(rows: QuerySet[Job]) -> Iterator[None]:
 
 
 def store_group_waits(
-    rows: QuerySet[Job], wanted: list[PreparedJob], jobs: list[Any]
+    rows: QuerySet[Job], batch: list[PreparedJob], jobs: list[Job]
 ) -> None:
     """Store which groups have to be done before these new jobs start, if any."""
-    groups = [(job.pk, one.after_group) for one, job in zip(wanted, jobs, strict=True)]
+    groups = [
+        (job.pk, prepared.after_group)
+        for prepared, job in zip(batch, jobs, strict=True)
+    ]
     waiting = [(pk, group) for pk, group in groups if group is not None]
     if waiting:
         model = rows.model._meta.get_field("group_wait").related_model
@@ -282,9 +293,13 @@ def store_group_waits(
 
 
 def store_expiries(
-    rows: QuerySet[Job], wanted: list[PreparedJob], jobs: list[Any]
+    rows: QuerySet[Job], batch: list[PreparedJob], jobs: list[Job]
 ) -> None:
     """Store when workers are to check whether these new jobs have expired, if any can."""
-    pairs = zip(wanted, jobs, strict=True)
-    if times := {job.pk: one.expires for one, job in pairs if one.expires is not None}:
+    pairs = zip(batch, jobs, strict=True)
+    if times := {
+        job.pk: prepared.expires
+        for prepared, job in pairs
+        if prepared.expires is not None
+    }:
         expiry.plan_checks(rows, times)

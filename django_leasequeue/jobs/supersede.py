@@ -11,7 +11,7 @@ import random
 import time
 from collections import defaultdict
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from django.db.models import BigIntegerField, QuerySet
 from django.db.models.functions import Coalesce, Greatest
@@ -34,16 +34,16 @@ MAX_LOCK_WAIT = 0.25
 Newest = dict[str, int]
 
 
-def supersede(rows: QuerySet[Job], wanted: list[PreparedJob], jobs: list[Any]) -> None:
+def supersede(rows: QuerySet[Job], batch: list[PreparedJob], jobs: list[Job]) -> None:
     """Supersede the older jobs of these new jobs' keys, in the transaction that inserts them.
 
     Jobs that are running or locked are left until after the commit. So are those that a rival
     commits meanwhile, which this transaction may not see.
     """
     newest = {
-        one.values["concurrency_key"]: job.pk  # ids ascend
-        for one, job in zip(wanted, jobs, strict=True)
-        if one.supersedes
+        prepared.values["concurrency_key"]: job.pk  # ids ascend
+        for prepared, job in zip(batch, jobs, strict=True)
+        if prepared.supersedes
     }
     if not newest:
         return

@@ -20,13 +20,14 @@ from django_leasequeue.concurrency import Concurrency, Rate, from_json
 from django_leasequeue.dedup import FLAGS, Dedup, DispatchOutcome, as_dedup
 from django_leasequeue.exceptions import DedupConflict
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs import dispatch
+from django_leasequeue.jobs import dispatch, duplicates
 from django_leasequeue.jobs.queues import fitting
 from django_leasequeue.schedules.recurrence import SKIP, Due, due
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.errors import clean_text
 from django_leasequeue.tasks.job_spec import (
     LONGEST_ORIGIN,
+    DedupKey,
     JobSpec,
     PreparedJob,
     prepare_job,
@@ -291,18 +292,18 @@ def _make_batch(
     return result
 
 
-def _lock_holders(jobs: QuerySet[Job], wanted: list[PreparedJob]) -> list[dispatch.Key]:
+def _lock_holders(jobs: QuerySet[Job], wanted: list[PreparedJob]) -> list[DedupKey]:
     """Lock the holders that these dispatches need; return the dedup ids of those that are busy.
 
     A batch must not wait for one job, since no other worker can take its schedules meanwhile.
     """
     if not db.has_row_locks(jobs):
         return []
-    places = dispatch.positions_by_id(wanted)
+    by_key = duplicates.group_by_key(wanted)
     needed = {
         holder.pk: key
-        for key, holder in dispatch.find(jobs, places, hidden=False).items()
-        if dispatch.needs_lock(holder, [wanted[at] for at in places[key]], inside=True)
+        for key, holder in duplicates.find_holders(jobs, by_key).items()
+        if duplicates.needs_lock(holder, by_key[key], in_caller_transaction=True)
     }
     holders = db.with_ids(jobs, needed).order_by("pk")
     locked = db.lock_available(holders.values_list("pk", flat=True))

@@ -63,6 +63,8 @@ TaskLike: TypeAlias = "HasOptions | DjangoTask[..., Any] | str"
 Followed: TypeAlias = "int | Job | Dispatch | TaskResult[..., Any] | JobSpec | Group"
 #: What a job can follow.
 After: TypeAlias = "Followed | Sequence[Followed] | QuerySet[Job] | None"
+# (queue, dedup id)
+DedupKey: TypeAlias = tuple[str, str]
 LONGEST_GROUP = 255
 AT_ONCE = timedelta(0)
 _NO_LIMITS = limit_columns([])
@@ -179,7 +181,7 @@ class PreparedJob:
         return self.dedup
 
     @property
-    def key(self) -> tuple[str, str] | None:
+    def key(self) -> DedupKey | None:
         """(queue, dedup id), of which one job may hold each; None without an id."""
         return None if self.dedup is None else (self.values["queue"], self.dedup.id)
 

@@ -6,7 +6,6 @@ from django.db import connection, transaction
 from django_leasequeue import Dedup
 from django_leasequeue.jobs import change as change_module
 from django_leasequeue.jobs import dedup_takeover, duplicates
-from django_leasequeue.jobs import dispatch as dispatch_module
 from django_leasequeue.models import Job
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
@@ -148,7 +147,7 @@ def test_a_dispatch_whose_holder_moves_before_it_is_changed():
     """It answers no dispatch of its old queue any more, and keeps its own arguments."""
     job = dispatch("default").job
     with (
-        paused(duplicates, "find_holder", after=True) as pause,
+        paused(duplicates, "find_holders", after=True) as pause,
         in_thread(lambda: dispatch("default", replace=True)) as other,
     ):
         pause.wait()
@@ -174,7 +173,7 @@ def test_a_dispatch_whose_holder_moves_before_it_is_locked(many):
             return Job.objects.dispatch_many(specs)
 
     with (
-        paused(dispatch_module, "lock") as pause,
+        paused(duplicates, "lock_holders") as pause,
         in_thread(in_transaction) as other,
     ):
         pause.wait()

@@ -7,7 +7,7 @@ import pytest
 from django.conf import settings
 from django.db import connection, transaction
 
-from django_leasequeue import Dedup, db, jobs
+from django_leasequeue import Dedup, db
 from django_leasequeue import dedup as dedup_module
 from django_leasequeue.db import DatabaseNow, locks
 from django_leasequeue.jobs import duplicates, insert
@@ -445,12 +445,12 @@ def test_a_holder_that_is_removed_between_look_and_take_over():
 def test_why_holders_are_locked_by_primary_key(broken, monkeypatch):
     """Who removes a job has locked its row, and then needs its entry in the dedup index."""
     if broken:
-        decide = jobs.dispatch._pass_one
+        find_holders = duplicates.find_holders
 
-        def through_the_index(rows, wanted, deadline, hidden):
-            return decide(rows, wanted, deadline, True)
+        def through_the_index(rows, keys, locking):
+            return find_holders(rows, keys, locking=True)
 
-        monkeypatch.setattr(jobs.dispatch, "_pass_one", through_the_index)
+        monkeypatch.setattr(duplicates, "find_holders", through_the_index)
     job = holder(succeeded=True, dedup_id="k")
     errors = []
     with caller() as pruner, caller() as other:

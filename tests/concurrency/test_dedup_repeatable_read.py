@@ -11,7 +11,7 @@ from django.db import connection, transaction
 
 from django_leasequeue import Dedup
 from django_leasequeue.db import deletes
-from django_leasequeue.jobs import dispatch
+from django_leasequeue.jobs import dedup_pass
 from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
@@ -66,7 +66,7 @@ def test_a_removal_skips_a_holder_whose_index_entry_is_locked(name):
         view.begin()
         view.do(Job.objects.count)
         finish(running_holder())
-        with paused(dispatch, "_winner_is_hidden") as lost:
+        with paused(dedup_pass, "_winner_is_hidden") as lost:
             done = view.start(rerun)
             lost.wait()
             with paused(deletes, "lock_dedup_entries") as locked:

@@ -42,7 +42,7 @@ def test_a_claim_that_read_the_clock_in_time_does_not_start_both():
 def test_a_job_that_starts_at_the_last_moment_keeps_its_id():
     job = dispatch(expires=HOUR).job
     with (
-        paused(duplicates, "find_holder", after=True) as pause,
+        paused(duplicates, "find_holders", after=True) as pause,
         in_thread(lambda: later(dispatch)) as caller,
     ):
         pause.wait()
@@ -54,7 +54,7 @@ def test_a_job_that_starts_at_the_last_moment_keeps_its_id():
 def test_a_job_that_expires_during_a_dispatch_is_not_revived():
     job = dispatch(expires=HOUR).job
     with (
-        paused(duplicates, "find_holder", after=True) as pause,
+        paused(duplicates, "find_holders", after=True) as pause,
         in_thread(lambda: dispatch(Dedup("k", replace=True))) as caller,
     ):
         pause.wait()
@@ -68,7 +68,7 @@ def test_a_job_that_is_given_back_too_late_during_a_dispatch_loses_its_id():
     [ahead] = claim()
     expire(ahead)
     with (
-        paused(duplicates, "find_holder", after=True) as pause,
+        paused(duplicates, "find_holders", after=True) as pause,
         in_thread(dispatch) as caller,
     ):
         pause.wait()

@@ -116,7 +116,7 @@ def test_a_dispatch_that_finds_the_row_and_then_loses_it():
     """It looks up the holder, prune removes that, and the dispatch makes a new job."""
     old(**QUEUED, dedup_id="a", dedup_hold="finished")
     with (
-        paused(duplicates, "find_holder", after=True) as pause,
+        paused(duplicates, "find_holders", after=True) as pause,
         in_thread(lambda: bound_task().dispatch(1, 2)) as dispatcher,
     ):
         pause.wait()

@@ -56,15 +56,15 @@ NASTY = [
 @pytest.mark.parametrize("dedup", NASTY, ids=range(len(NASTY)))
 def test_a_lost_insert_is_recognised_whatever_the_id(dedup):
     """Databases put the id into their message, and cut it."""
-    real = duplicates.find_holder
+    real = duplicates.find_holders
     looks = []
 
     def late(*args, **options):
         looks.append(args)
-        return None if len(looks) == 1 else real(*args, **options)
+        return {} if len(looks) == 1 else real(*args, **options)
 
     winner = dispatch(dedup).job
-    with mock.patch.object(duplicates, "find_holder", late):
+    with mock.patch.object(duplicates, "find_holders", late):
         done = dispatch(dedup)
     assert len(looks) == 2
     assert (done.job.pk, done.outcome) == (winner.pk, "skipped")

@@ -10,7 +10,7 @@ from django.conf import settings
 from django.db import transaction
 
 from django_leasequeue import Concurrency, Dedup
-from django_leasequeue.jobs import dispatch, insert
+from django_leasequeue.jobs import duplicates, insert
 from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
 from tests.support.job_rows import statements, table
@@ -60,7 +60,7 @@ def holders(count, **traits):
 @inside_or_not
 def test_the_answers_of_single_dispatches(inside, monkeypatch):
     """The same words and the same rows, for any mixture, over several statements' worth."""
-    monkeypatch.setattr(dispatch, "IDS", 7)
+    monkeypatch.setattr(duplicates, "MAX_IDS_PER_QUERY", 7)
     monkeypatch.setattr(insert, "ROWS", 5)
     dice = random.Random(7)
     cases = [
@@ -203,7 +203,9 @@ def test_duplicates_that_supersede_only_their_own_keys_stay_one_batch():
     """So that their ids are taken in sorted order, and by one look-up."""
     specs = [newest(n, n, dedup=f"id {n}", key=f"key {n}") for n in range(4)]
     dispatch_many(specs[:2])
-    with mock.patch.object(dispatch, "find", wraps=dispatch.find) as find:
+    with mock.patch.object(
+        duplicates, "find_holders", wraps=duplicates.find_holders
+    ) as find:
         dispatch_many(specs)
     assert find.call_count == 1
 

@@ -24,7 +24,6 @@ from django.urls import path
 from django_leasequeue import Dedup, jobs
 from django_leasequeue.exceptions import DedupConflict, DispatchConflict
 from django_leasequeue.jobs import duplicates
-from django_leasequeue.jobs.dispatch import find
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.models import Effect
@@ -79,19 +78,13 @@ def looking_past_the_holder():
     """Let the next look at the holder see nothing, as if a rival committed just after it."""
     looks = []
 
-    def blind(real, nothing):
-        def look(*args, **options):
-            looks.append(args)
-            return nothing if len(looks) == 1 else real(*args, **options)
+    find_holders = duplicates.find_holders
 
-        return look
+    def find_nothing_at_first(*args, **options):
+        looks.append(args)
+        return {} if len(looks) == 1 else find_holders(*args, **options)
 
-    with (
-        mock.patch.object(
-            duplicates, "find_holder", blind(duplicates.find_holder, None)
-        ),
-        mock.patch.object(jobs.dispatch, "find", blind(find, {})),
-    ):
+    with mock.patch.object(duplicates, "find_holders", find_nothing_at_first):
         yield looks
 
 
