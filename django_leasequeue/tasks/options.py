@@ -4,7 +4,6 @@ Every option is checked when the task is made.
 """
 
 import inspect
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -242,29 +241,8 @@ class TaskOptions:
         """The names of the parameters that can be given by position, in order."""
         return user_code.positional(self.signature)
 
-    @cached_property
-    def _enough(self) -> range:
-        """The numbers of arguments that fit the function if all are given by position."""
-        parameters = self.signature.parameters.values()
-        kinds = {one.kind for one in parameters}
-        needed = [
-            one.name
-            for one in parameters
-            if one.default is one.empty
-            and one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)
-        ]
-        if not set(needed).issubset(self.positional):
-            return range(0)
-        endless = inspect.Parameter.VAR_POSITIONAL in kinds
-        return range(len(needed), sys.maxsize if endless else len(self.positional) + 1)
-
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise TypeError, naming the task, unless the arguments fit the function."""
-        if not kwargs and len(args) in self._enough:
-            return
-        call = (len(args), *kwargs)
-        if call in self._fitting:
-            return
         try:
             self.signature.bind(*args, **kwargs)
         except TypeError as error:
@@ -272,14 +250,6 @@ class TaskOptions:
             raise TypeError(
                 f"Arguments don't fit {self.name}{parameters}: {error}."
             ) from None
-        # Bounded, since a function with **kwargs takes any names.
-        if len(self._fitting) < 100:
-            self._fitting.add(call)
-
-    @cached_property
-    def _fitting(self) -> set[tuple[object, ...]]:
-        """Calls that are known to fit: the number of their args, then the names of their kwargs."""
-        return set()
 
     def timeout_in(self, queue: str, of_job: float | None = None) -> float | None:
         """Return the seconds that a run in this queue may take; None for no limit.
@@ -292,8 +262,8 @@ class TaskOptions:
 
     def dedup_for(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Dedup | None:
         """Return the task's own dedup id for these arguments, if it has one."""
-        wanted = self.dedup(*args, **kwargs) if callable(self.dedup) else self.dedup
-        return as_dedup(wanted)
+        dedup = self.dedup(*args, **kwargs) if callable(self.dedup) else self.dedup
+        return as_dedup(dedup)
 
     @cached_property
     def concurrency_keys(self) -> tuple[Concurrency, ...]:

@@ -356,14 +356,6 @@ def test_a_batch_refuses_a_wrong_spec_after_a_similar_one(wrong):
         prepare_batch([right, right, right._replace(**wrong)])
 
 
-@pytest.mark.parametrize("wrong", [add.spec(b=2), add.spec(1, a=2)])
-def test_arguments_that_fitted_do_not_excuse_others(wrong):
-    prepare_job(add.spec(1, b=2))
-    for _ in range(2):
-        with pytest.raises(TypeError, match="don't fit"):
-            prepare_job(wrong)
-
-
 def test_a_function_for_the_dedup_id_cant_change_the_arguments():
     options = dataclasses.replace(add.options, dedup=lambda a, b: a.pop())
     assert prepare_job(type(add)(options).spec(["k"], 2)).values["args"] == [["k"], 2]
