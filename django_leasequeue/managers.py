@@ -18,10 +18,9 @@ from django.db import Error, models, router
 from django.db.models import QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.clock import INHERIT, Duration, Expires, Timeout
-from django_leasequeue.concurrency import Concurrencies, Rates, lines, slots
+from django_leasequeue.clock import Duration
+from django_leasequeue.concurrency import lines, slots
 from django_leasequeue.dedup import (
-    Dedup,
     DispatchOutcome,
     check_flag,
     check_whole,
@@ -59,13 +58,17 @@ from django_leasequeue.outcomes import Outcome
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import (
-    After,
+    OPTIONS,
     JobSpec,
     TaskLike,
-    prepare_batch,
     prepare_job,
 )
-from django_leasequeue.tasks.keywords import DispatchKeywords
+from django_leasequeue.tasks.keywords import (
+    DispatchKeywords,
+    lists_options,
+    unexpected_option_error,
+)
+from django_leasequeue.tasks.series import prepare_batch
 from django_leasequeue.workflows import groups
 from django_leasequeue.workflows.after import prepare_followers
 
@@ -161,27 +164,13 @@ class JobQuerySet(VerbQuerySet["Job"]):
     # --- Making jobs: one, or many in one transaction
 
     @alters_data
+    @lists_options
     def dispatch(
         self,
         task: TaskLike,
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
-        *,
-        queue: str | None = None,
-        priority: int | None = None,
-        delay: Duration | None = None,
-        run_at: datetime | None = None,
-        group: str | None = None,
-        max_attempts: int | None = None,
-        meta: Mapping[str, Any] | None = None,
-        dedup: str | Dedup | None = None,
-        after_group: str | None = None,
-        after: After = None,
-        even_if_failed: bool | None = None,
-        concurrency: Concurrencies | None = None,
-        timeout: Timeout = INHERIT,
-        expires: Expires = INHERIT,
-        rate: Rates | None = None,
+        **options: Unpack[DispatchKeywords],
     ) -> Dispatch:
         """Store a job, or find the one that holds its dedup id, in the caller's transaction.
 
@@ -211,33 +200,16 @@ class JobQuerySet(VerbQuerySet["Job"]):
         a job in `after` does not exist, DedupConflict if another task's job holds the dedup id,
         and DispatchConflict if the id's holder can't be determined.
         """
-        spec = JobSpec(
-            task,
-            args,
-            kwargs,
-            queue,
-            priority,
-            delay,
-            run_at,
-            group,
-            max_attempts,
-            meta,
-            dedup,
-            after_group,
-            concurrency,
-            timeout=timeout,
-            expires=expires,
-            after=after,
-            even_if_failed=even_if_failed,
-            rate=rate,
-        )
+        if not OPTIONS.issuperset(options):
+            raise unexpected_option_error("JobQuerySet.dispatch", options)
+        spec = JobSpec(task, args, kwargs, **options)
         prepared = prepare_job(spec)
         rows = self._rows()
-        if after is not None:
+        if spec.after is not None:
             prepare_followers([spec], [prepared], rows.db)
         with db.saying_what_to_migrate(rows):
             result = Dispatch(*dispatch.dispatch(rows, prepared))
-            if after_group is not None and result.added:
+            if spec.after_group is not None and result.added:
                 groups.start_on_commit(rows)
             if prepared.follows is not None and result.added:
                 groups.start_on_commit(rows, waiting=[result.job.pk])

@@ -25,6 +25,7 @@ from django.utils.json import normalize_json
 from django_leasequeue.backend import results
 from django_leasequeue.backend.task import (
     BACKEND_OPTIONS,
+    DISPATCH_ONLY_OPTIONS,
     LeaseTask,
     difference,
     keys_of_using,
@@ -113,11 +114,10 @@ class LeaseQueueBackend(BaseTaskBackend):
         """
         self.validate_task(task)
         values, kwargs = _plain_arguments(task, list(args), kwargs)
-        wanted: dict[str, Any] = {
-            name: getattr(task, name, None)
-            for name in ("group", "after_group", "after", "even_if_failed", "meta")
+        options: dict[str, Any] = {
+            name: getattr(task, name, None) for name in DISPATCH_ONLY_OPTIONS
         }
-        wanted |= getattr(task, "time_limits", None) or {}
+        options |= getattr(task, "time_limits", None) or {}
         attempts = getattr(task, "max_attempts", None)
         if attempts is None:
             attempts = self.defaults.get("max_attempts")
@@ -135,7 +135,7 @@ class LeaseQueueBackend(BaseTaskBackend):
                 run_at=task.run_after,
                 max_attempts=attempts,
                 dedup=dedup,
-                **wanted,
+                **options,
                 **keys_of_using(task),
             )
         except UndiscoverableTask as error:

@@ -2,10 +2,10 @@
 
 # ruff: noqa: RUF009  (a dataclass field that is made by a function)
 from collections.abc import Iterator
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields, make_dataclass, replace
 from difflib import get_close_matches
 from functools import cached_property
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from django.apps import apps
 from django.core.checks import CheckMessage, Error
@@ -16,22 +16,19 @@ from django.tasks.exceptions import InvalidTask
 from django_leasequeue.clock import INHERIT, check_time_limit
 from django_leasequeue.dedup import check_queue
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.job_spec import when_expired
+from django_leasequeue.tasks.job_spec import OPTIONS, when_expired
 from django_leasequeue.tasks.options import TaskAdapter, TaskOptions
 from django_leasequeue.user_code import Place
 
-# Options of a single job, which using() may change.
-JOB_OPTIONS = (
-    "max_attempts",
-    "dedup",
-    "group",
-    "after_group",
-    "after",
-    "even_if_failed",
-    "meta",
-    "concurrency",
-    "rate",
+# Options of a dispatch that a task doesn't have, and that enqueue() passes on unchanged. Django has
+# `run_after` in place of `delay` and `run_at`.
+DISPATCH_ONLY_OPTIONS = tuple(
+    sorted(OPTIONS - TaskOptions.__dataclass_fields__.keys() - {"delay", "run_at"})
 )
+# Options of the task that using() may replace for a single job.
+_OVERRIDABLE_OPTIONS = ("max_attempts", "dedup", "concurrency", "rate")
+# Options of a single job, which using() may change.
+JOB_OPTIONS = (*_OVERRIDABLE_OPTIONS, *DISPATCH_ONLY_OPTIONS)
 # Options of the task that using() may override for a single job. None switches them off.
 TIME_LIMITS = ("timeout", "expires")
 
@@ -44,9 +41,21 @@ def _option(default: Any = None) -> Any:
     return field(default=default, compare=False, repr=False)
 
 
+if TYPE_CHECKING:
+    _TaskWithJobOptions = Task
+else:
+    _TaskWithJobOptions = make_dataclass(
+        "_TaskWithJobOptions",
+        [(name, Any, _option()) for name in JOB_OPTIONS],
+        bases=(Task,),
+        frozen=True,
+        kw_only=True,
+    )
+
+
 # With slots a cached property would have no place.
 @dataclass(frozen=True, kw_only=True)
-class LeaseTask(Task):  # type: ignore[type-arg]
+class LeaseTask(_TaskWithJobOptions):  # type: ignore[type-arg]
     """What `@django.tasks.task` makes for a LeaseQueueBackend.
 
     From Django 6.1 on, `@task(max_attempts=5, timeout=30)` takes these options as
@@ -54,15 +63,6 @@ class LeaseTask(Task):  # type: ignore[type-arg]
     too. On 6.0 set the others in OPTIONS of the task's backend.
     """
 
-    max_attempts: int | None = _option()
-    dedup: Any = _option()
-    group: str | None = _option()
-    after_group: str | None = _option()
-    after: Any = _option()
-    even_if_failed: bool | None = _option()
-    meta: dict[str, Any] | None = _option()
-    concurrency: Any = _option()
-    rate: Any = _option()
     max_recoveries: int | None = _option()
     backoff: Any = _option()
     timeout: Any = _option(INHERIT)
@@ -102,14 +102,7 @@ class LeaseTask(Task):  # type: ignore[type-arg]
 
         Raises TypeError if using() was given what has to be passed to dispatch() itself.
         """
-        for name in (
-            "run_after",
-            "group",
-            "after_group",
-            "after",
-            "even_if_failed",
-            "meta",
-        ):
+        for name in ("run_after", *DISPATCH_ONLY_OPTIONS):
             if getattr(self, name) is not None:
                 raise _only_for_enqueue(name)
         for name in self.time_limits or ():
@@ -162,7 +155,7 @@ def options_of(
     Raises TypeError or ValueError for an option that can't be.
     """
     options: dict[str, Any] = {}
-    for name in ("max_attempts", "dedup", "concurrency", "rate", *TASK_OPTIONS):
+    for name in (*_OVERRIDABLE_OPTIONS, *TASK_OPTIONS):
         left_out = INHERIT if name in TIME_LIMITS else None
         value = getattr(task, name, left_out)
         if value is left_out:

@@ -9,7 +9,7 @@ what the tasks of a backend add to `using()`.
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
     from datetime import datetime
     from typing import Concatenate, Literal, ParamSpec, TypeVar, Unpack, overload
 
@@ -18,8 +18,7 @@ if TYPE_CHECKING:
     from django_leasequeue.clock import Expires, Timeout
     from django_leasequeue.concurrency import Concurrencies, Rates
     from django_leasequeue.dedup import Dedup
-    from django_leasequeue.tasks.job_spec import After
-    from django_leasequeue.tasks.keywords import DjangoKeywords
+    from django_leasequeue.tasks.keywords import DjangoKeywords, JobKeywords
     from django_leasequeue.tasks.options import TaskOptions
 
     P = ParamSpec("P")
@@ -41,16 +40,12 @@ if TYPE_CHECKING:
             run_after: datetime | None = None,
             backend: str | None = None,
             dedup: str | Dedup | Callable[..., str | Dedup | None] | None = None,
-            group: str | None = None,
-            after_group: str | None = None,
-            after: After = None,
-            even_if_failed: bool | None = None,
             max_attempts: int | None = None,
-            meta: Mapping[str, Any] | None = None,
             timeout: Timeout = ...,
             expires: Expires = ...,
             concurrency: Concurrencies | None = None,
             rate: Rates | None = None,
+            **options: Unpack[JobKeywords],
         ) -> "LeaseTask[P, R]":
             """See backend.task.LeaseTask.using()."""
             ...

@@ -28,7 +28,8 @@ from django_leasequeue.jobs.insert import (
 from django_leasequeue.loggers import PackageLogger
 from django_leasequeue.signals import job_dispatched
 from django_leasequeue.states import Blocked
-from django_leasequeue.tasks.job_spec import PreparedJob, Series
+from django_leasequeue.tasks.job_spec import PreparedJob
+from django_leasequeue.tasks.series import Series
 from django_leasequeue.workflows import dependencies
 
 if TYPE_CHECKING:

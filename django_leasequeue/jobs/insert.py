@@ -21,7 +21,8 @@ from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.supersede import supersede
 from django_leasequeue.states import Blocked
 from django_leasequeue.tasks import serialization
-from django_leasequeue.tasks.job_spec import PreparedJob, Series
+from django_leasequeue.tasks.job_spec import PreparedJob
+from django_leasequeue.tasks.series import Series
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -215,15 +216,16 @@ def _columns(nonce: int, prepared: PreparedJob) -> dict[str, Any]:
     """Return a job's row by column, without columns that have their default."""
     values, texts, dedup = prepared.values, prepared.texts, prepared.dedup
     columns = {
-        **{name: value for name, value in values.items() if value},
+        **{name: value for name, value in values.items() if value is not None},
         "args": texts["args"],
-        "priority": values["priority"],
         "run_at": prepared.run_at or (_now(prepared.delay) if prepared.delay else _NOW),
         "created_at": _NOW,
         "nonce": nonce,
     }
     if values["kwargs"]:
         columns["kwargs"] = texts["kwargs"]
+    else:
+        del columns["kwargs"]
     if dedup is not None:
         columns["dedup_id"], columns["dedup_hold"] = dedup.id, dedup.hold
         if dedup.ttl is not None:

@@ -3,15 +3,15 @@
 Here too: the origin, which says what code dispatches a job.
 """
 
+import json
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from operator import attrgetter, is_
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypeAlias, get_args
 
 from django_leasequeue import db
 from django_leasequeue.clock import (
@@ -83,19 +83,51 @@ class Group:
         check_text("The label of a Group", self.label, LONGEST_GROUP)
 
 
+@dataclass(frozen=True)
+class Stored:
+    """The mark of an option of JobSpec that is stored in the Job field of the same name.
+
+    `clean` takes a value other than None, and returns what to store or raises TypeError or
+    ValueError. It must return a copy of a mutable value, since the caller may go on changing it.
+    """
+
+    clean: Callable[[Any], Any]
+
+
+def _clean_group(group: str) -> str:
+    return check_text("group", group, LONGEST_GROUP)
+
+
+def _clean_max_attempts(max_attempts: int) -> int:
+    check_whole("max_attempts", max_attempts)
+    return max_attempts
+
+
+def _clean_meta(meta: Mapping[str, Any]) -> Any:
+    text = serialization.dump(
+        _as_dict("meta", meta),
+        what="meta",
+        max_bytes=conf.max_argument_bytes,
+        integers=_STORED_IN_JSON,
+    )
+    return serialization.load(text)
+
+
 class JobSpec(NamedTuple):
     """One job for `dispatch_many`; the arguments are those of `Job.objects.dispatch`."""
 
     task: TaskLike
     args: Sequence[Any] = ()
     kwargs: Mapping[str, Any] | None = None
-    queue: str | None = None
-    priority: int | None = None
+    # The options of a dispatch. dispatch(), using() and the backend for django.tasks derive theirs
+    # from these fields. Add new ones at the end, since callers may pass them by position.
+    queue: Annotated[str | None, Stored(check_queue)] = None
+    priority: Annotated[int | None, Stored(check_priority)] = None
     delay: Duration | None = None
     run_at: datetime | None = None
-    group: str | None = None
-    max_attempts: int | None = None
-    meta: Mapping[str, Any] | None = None
+    group: Annotated[str | None, Stored(_clean_group)] = None
+    max_attempts: Annotated[int | None, Stored(_clean_max_attempts)] = None
+    meta: Annotated[Mapping[str, Any] | None, Stored(_clean_meta)] = None
     dedup: str | Dedup | None = None
     after_group: str | None = None
     concurrency: Concurrencies | None = None
@@ -108,6 +140,12 @@ class JobSpec(NamedTuple):
 
 # What a dispatch takes beside the task and its arguments.
 OPTIONS = frozenset(JobSpec._fields) - {"task", "args", "kwargs"}
+_STORED_OPTIONS = {
+    name: mark
+    for name, annotation in JobSpec.__annotations__.items()
+    for mark in get_args(annotation)
+    if isinstance(mark, Stored)
+}
 # What follows the task and its arguments in a spec without options.
 NO_OPTIONS = JobSpec("")[3:]
 # Options of a dispatch that callers put among the task's own arguments by mistake.
@@ -133,7 +171,7 @@ class Follows(NamedTuple):
 class PreparedJob:
     """A checked spec, ready to be stored."""
 
-    # By column.
+    # By column. A stored option that was not given, and has no default in the task, is absent.
     values: dict[str, Any]
     # The JSON of args and kwargs, as it goes into the row.
     texts: dict[str, str]
@@ -147,6 +185,8 @@ class PreparedJob:
     made_by: dict[str, Any] | None = None
     # The group whose jobs have to end first.
     after_group: str | None = None
+    # The spec's `after`, unchecked. A list is a copy, since the caller may go on changing it.
+    after: After = None
     # What has to succeed first; set by workflows/after.py.
     follows: Follows | None = None
     # Whether it cancels older pending jobs of its concurrency key.
@@ -198,18 +238,15 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
     task = registry.resolve(spec.task)
     registry.check_discoverable(task)
     max_bytes = conf.max_argument_bytes
-    args_text, kwargs_text = _arguments(spec, task, max_bytes)
+    args_text, kwargs_text = dump_arguments(spec, task, max_bytes)
     # Copies, as a worker will see them.
     args, kwargs = serialization.load_each([args_text, kwargs_text])
-    meta = _as_dict("meta", spec.meta)
-    meta_text = _json("meta", meta, max_bytes, _STORED_IN_JSON)
-    queue, priority, group = task.queue, task.priority, spec.group
-    if spec.queue is not None:
-        queue = check_queue(spec.queue)
-    if spec.priority is not None:
-        priority = check_priority(spec.priority)
-    if group is not None:
-        check_text("group", group, LONGEST_GROUP)
+    stored = {
+        name: option.clean(value)
+        for name, option in _STORED_OPTIONS.items()
+        if (value := getattr(spec, name)) is not None
+    }
+    queue = stored.get("queue", task.queue)
     if spec.even_if_failed is not None:
         _check_even_if_failed(spec)
     dedup = None
@@ -225,14 +262,16 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         "queue": queue,
         "args": args,
         "kwargs": kwargs,
-        "meta": meta and serialization.load(meta_text),
-        "priority": priority,
-        "max_attempts": _max_attempts(spec, task, queue),
-        "group": group,
+        "priority": task.priority,
+        "max_attempts": task.max_attempts or conf.max_attempts(queue),
+        **stored,
         **limits,
     }
     delay, run_at = when_due(spec.delay, spec.run_at)
-    size = len(args_text) + len(kwargs_text) + len(meta_text)
+    size = len(args_text) + len(kwargs_text)
+    for value in stored.values():
+        if isinstance(value, (list, dict)):
+            size += len(json.dumps(value))
     timeout = None
     if spec.timeout is not INHERIT:
         timeout = check_time_limit("timeout", spec.timeout) or 0.0
@@ -247,6 +286,7 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         dedup,
         size,
         after_group=_after_group(spec),
+        after=list(spec.after) if isinstance(spec.after, list) else spec.after,
         supersedes=supersedes,
         dispatched_by=current_origin(),
         timeout=timeout,
@@ -255,90 +295,7 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
     )
 
 
-class Series(NamedTuple):
-    """Jobs that follow each other in a batch, and differ only in their arguments."""
-
-    first: PreparedJob
-    # The JSON texts of all jobs, beginning with the first.
-    args: list[str]
-    kwargs: list[str]
-
-    @classmethod
-    def of(cls, first: PreparedJob) -> "Series":
-        """Return a series of one job."""
-        return cls(first, [first.texts["args"]], [first.texts["kwargs"]])
-
-    def jobs(self) -> list[PreparedJob]:
-        """Return each job as prepare_job() would."""
-        return [self.first, *map(self.job_with, self.args[1:], self.kwargs[1:])]
-
-    def job_with(self, args_text: str, kwargs_text: str) -> PreparedJob:
-        """Return a job like the first, with other arguments."""
-        args, kwargs = serialization.load_each([args_text, kwargs_text])
-        job = PreparedJob(*_all_fields(self.first))  # a fifth of the time of replace()
-        job.values = job.values | {"args": args, "kwargs": kwargs, "meta": {}}
-        job.texts = {"args": args_text, "kwargs": kwargs_text}
-        job.size = len(args_text) + len(kwargs_text) + len("{}")
-        return job
-
-
-_all_fields = attrgetter(*PreparedJob.__dataclass_fields__)
-
-
-def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[Series]]:
-    """Check specs as prepare_job() does; return them as a list, and their jobs in series.
-
-    The options of a series are checked once. Each spec is checked before the next is asked for,
-    since a generator may change and reuse its lists and dicts.
-    """
-    listed: list[JobSpec] = []
-    batch: list[Series] = []
-    max_bytes = conf.max_argument_bytes
-    # The last spec's task, if the next spec may share its options; and these, if it has any.
-    task: TaskOptions | None = None
-    options: tuple[Any, ...] | None = None
-    for spec in specs:
-        try:
-            if (
-                task is not None
-                and type(spec) is JobSpec
-                and spec.task is listed[-1].task
-                # By identity: True equals 1, and is no priority.
-                and (
-                    all(map(is_, spec[3:], options))
-                    if options
-                    else spec[3:] == NO_OPTIONS
-                )
-            ):
-                series, (args, kwargs) = batch[-1], _arguments(spec, task, max_bytes)
-                if (origin := current_origin()) == series.first.dispatched_by:
-                    series.args.append(args)
-                    series.kwargs.append(kwargs)
-                else:
-                    batch.append(Series.of(series.job_with(args, kwargs)))
-                    batch[-1].first.dispatched_by = origin
-            else:
-                batch.append(Series.of(prepare_job(spec)))
-                task = _shared_task(spec)
-                options = None if spec[3:] == NO_OPTIONS else spec[3:]
-        except Exception as error:
-            error.add_note(
-                f"In spec {len(listed)} of dispatch_many; nothing was stored."
-            )
-            raise
-        listed.append(spec)
-    return listed, batch
-
-
-def _shared_task(spec: JobSpec) -> TaskOptions | None:
-    """Return the spec's task; None if the same options may mean something else in the next spec."""
-    task = registry.resolve(spec.task)
-    from_arguments = task.dedup, task.concurrency, task.rate
-    mutable = spec.meta, spec.concurrency, spec.rate
-    return task if from_arguments == mutable == (None, None, None) else None
-
-
-def _arguments(spec: JobSpec, task: TaskOptions, max_bytes: int) -> tuple[str, str]:
+def dump_arguments(spec: JobSpec, task: TaskOptions, max_bytes: int) -> tuple[str, str]:
     """Check the arguments of a spec; return the JSON of its args and of its kwargs."""
     if type(spec.args) is tuple and type(spec.kwargs) is dict:  # as a call gives them
         args, kwargs = [*spec.args], spec.kwargs
@@ -354,7 +311,9 @@ def _arguments(spec: JobSpec, task: TaskOptions, max_bytes: int) -> tuple[str, s
         args_text = serialization.dump(
             args, what="args", max_bytes=max_bytes, names=task.positional
         )
-    return args_text, _json("kwargs", kwargs, max_bytes) if kwargs else "{}"
+    if not kwargs:
+        return args_text, "{}"
+    return args_text, serialization.dump(kwargs, what="kwargs", max_bytes=max_bytes)
 
 
 def _refuse_misplaced(
@@ -386,21 +345,6 @@ def _as_dict(what: str, value: Mapping[str, Any] | None) -> dict[str, Any]:
     if type(value) is not dict and not isinstance(value, Mapping):
         raise TypeError(f"{what} must be a dict, not {type(value).__name__}.")
     return dict(value)
-
-
-def _json(
-    what: str, value: dict[str, Any], max_bytes: int, integers: range | None = None
-) -> str:
-    if not value:
-        return "{}"
-    return serialization.dump(value, what=what, max_bytes=max_bytes, integers=integers)
-
-
-def _max_attempts(spec: JobSpec, task: TaskOptions, queue: str) -> int:
-    if spec.max_attempts is not None:
-        check_whole("max_attempts", spec.max_attempts)
-        return spec.max_attempts
-    return conf.max_attempts(queue) if task.max_attempts is None else task.max_attempts
 
 
 def _after_group(spec: JobSpec) -> str | None:

@@ -1,20 +1,24 @@
 """The options of @task and of a dispatch by name and type, for type checkers.
 
-At run time TaskOptions and prepare_job() check them.
+TaskOptions and JobSpec declare them for run time. Type checkers can't derive keyword arguments from
+those classes, so the names and types are repeated here, and test_keywords.py compares the two.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+import inspect
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import Any, Literal, TypedDict
+from difflib import get_close_matches
+from typing import Any, Literal, TypedDict, TypeVar
 
 from django_leasequeue.clock import Duration, Expires, Timeout
 from django_leasequeue.concurrency import Concurrencies, Rates
 from django_leasequeue.dedup import Dedup
 from django_leasequeue.hooks import Callback
 from django_leasequeue.schedules.recurrence import Recurrence
-from django_leasequeue.tasks.job_spec import After
+from django_leasequeue.tasks.job_spec import OPTIONS, After, JobSpec
 
 Exceptions = type[BaseException] | Sequence[type[BaseException]]
+Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 class RunKeywords(TypedDict, total=False):
@@ -49,12 +53,9 @@ class TaskKeywords(RunKeywords, total=False):
     priority: int
 
 
-class DjangoKeywords(RunKeywords, total=False):
-    """What @django.tasks.task takes for a task of the backend, beside `takes_context`."""
+class JobKeywords(TypedDict, total=False):
+    """The options of a dispatch that @task doesn't have, and that django.tasks takes unchanged."""
 
-    queue_name: str
-    priority: int
-    backend: str
     group: str | None
     after: After
     even_if_failed: bool | None
@@ -62,20 +63,23 @@ class DjangoKeywords(RunKeywords, total=False):
     meta: Mapping[str, Any] | None
 
 
-class DispatchKeywords(TypedDict, total=False):
+class DjangoKeywords(RunKeywords, JobKeywords, total=False):
+    """What @django.tasks.task takes for a task of the backend, beside `takes_context`."""
+
+    queue_name: str
+    priority: int
+    backend: str
+
+
+class DispatchKeywords(JobKeywords, total=False):
     """What a dispatch takes beside the task and its arguments."""
 
     queue: str | None
     priority: int | None
     delay: Duration | None
     run_at: datetime | None
-    group: str | None
     max_attempts: int | None
-    meta: Mapping[str, Any] | None
     dedup: str | Dedup | None
-    after: After
-    even_if_failed: bool | None
-    after_group: str | None
     concurrency: Concurrencies | None
     timeout: Timeout
     expires: Expires
@@ -86,3 +90,25 @@ class UsingKeywords(DispatchKeywords, total=False):
     """What using() of a task takes."""
 
     database: str | None
+
+
+def lists_options(function: Function) -> Function:
+    """List the options of a dispatch in place of `**options`, for help() and the manual."""
+    signature = inspect.signature(function)
+    *parameters, _ = signature.parameters.values()
+    parameters += [
+        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default)
+        for name, default in JobSpec._field_defaults.items()
+        if name in OPTIONS
+    ]
+    vars(function)["__signature__"] = signature.replace(parameters=parameters)
+    return function
+
+
+def unexpected_option_error(function_name: str, names: Iterable[str]) -> TypeError:
+    """Return the error that Python would raise for the first name that is not an option."""
+    name = next(name for name in names if name not in OPTIONS)
+    message = f"{function_name}() got an unexpected keyword argument {name!r}"
+    if matches := get_close_matches(name, JobSpec._fields, n=1):
+        message += f". Did you mean {matches[0]!r}?"
+    return TypeError(message)

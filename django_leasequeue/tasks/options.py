@@ -260,6 +260,11 @@ class TaskOptions:
             return of_job or None
         return conf.timeout(queue) if self.inherits_timeout else self.timeout
 
+    @property
+    def has_keys_from_arguments(self) -> bool:
+        """Whether a job's dedup id, concurrency keys or rates may depend on its arguments."""
+        return (self.dedup, self.concurrency, self.rate) != (None, None, None)
+
     def dedup_for(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Dedup | None:
         """Return the task's own dedup id for these arguments, if it has one."""
         dedup = self.dedup(*args, **kwargs) if callable(self.dedup) else self.dedup

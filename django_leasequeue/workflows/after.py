@@ -12,6 +12,7 @@ from django.db import router
 from django.db.models import Model, QuerySet
 
 from django_leasequeue.tasks.job_spec import (
+    After,
     Follows,
     Group,
     JobSpec,
@@ -94,7 +95,7 @@ def prepare_followers(
     read = cache(partial(_read_from_primary, using=using))
     for number, (spec, job) in enumerate(zip(specs, prepared, strict=True)):
         try:
-            job.follows = _follows(spec, earlier, read, using)
+            job.follows = _follows(spec, job.after, earlier, read, using)
         except (TypeError, ValueError) as error:
             if len(specs) > 1:
                 error.add_note(
@@ -164,7 +165,7 @@ def _refuse_superseding(prepared: list[PreparedJob], order: list[_Node]) -> None
                     f"cancel its own workflow: both have the key {key!r}. Use supersedes=True "
                     "only for the first job of a chain."
                 )
-        if job.values["group"] is not None:
+        if "group" in job.values:
             extend(job.values["group"], spans[place])
 
 
@@ -183,6 +184,7 @@ def _superseding(prepared: list[PreparedJob]) -> set[int]:
 
 def _follows(
     spec: JobSpec,
+    after: After,
     earlier: dict[int, list[Place]],
     read: Callable[[QuerySet[Job, object]], list[object]],
     using: str,
@@ -195,7 +197,7 @@ def _follows(
     predecessors: list[int | str | Place] = []
     instances = []
     named: list[object] = []
-    for one in _listed(spec.after):
+    for one in _listed(after):
         named += read(one) if isinstance(one, QuerySet) else [one]
     for one in named:
         if isinstance(one, JobSpec):

@@ -10,7 +10,8 @@ from django.utils.translation import gettext_lazy
 
 from django_leasequeue import Dedup, JobSpec, Rate
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
-from django_leasequeue.tasks.job_spec import dispatched_by, prepare_batch, prepare_job
+from django_leasequeue.tasks.job_spec import dispatched_by, prepare_job
+from django_leasequeue.tasks.series import prepare_batch
 from tests import tasks
 from tests.models import Effect
 from tests.support.job_rows import temporary_task
@@ -42,10 +43,8 @@ def test_defaults():
         "queue": "default",
         "args": [1, 2],
         "kwargs": {},
-        "meta": {},
         "priority": 0,
         "max_attempts": 1,
-        "group": None,
         "concurrency_key": None,
         "concurrency_limit": None,
         "limits": None,
@@ -344,7 +343,6 @@ def test_a_batch_prepares_each_spec_as_if_it_were_the_only_one():
 
     batch = [job for series in prepare_batch(specs())[1] for job in series.jobs()]
     assert batch == list(map(prepare_job, specs()))
-    assert batch[0].values["meta"] is not batch[1].values["meta"]
 
 
 @pytest.mark.parametrize(
