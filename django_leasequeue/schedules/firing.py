@@ -253,7 +253,7 @@ def _make_batch(
     result = BatchResult({}, {}, [])
     changes: dict[int, dict[str, Any]] = {}
     # By dedup id, or by the schedule's id for a job without one.
-    planned: dict[dispatch.Key | int, tuple[TimedSchedule, datetime, PreparedJob]] = {}
+    planned: dict[DedupKey | int, tuple[TimedSchedule, datetime, PreparedJob]] = {}
 
     def record(
         schedule: TimedSchedule, tick: datetime, job: Job | None, why: str
