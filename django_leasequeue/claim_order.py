@@ -18,7 +18,7 @@ CLAIM_ORDER = ("-priority", *LANE_ORDER)
 LANE_ORDER_SQL = ", ".join(LANE_ORDER)
 
 
-def claim_sort_key(priority: int, run_at: _Time, pk: int) -> tuple[int, _Time, int]:
+def claim_sort_key(priority: int, run_at: _Time, pk: int = 0) -> tuple[int, _Time, int]:
     """Return a key that sorts jobs as CLAIM_ORDER does. `run_at` may have any sortable form."""
     return -priority, run_at, pk
 

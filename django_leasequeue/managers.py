@@ -444,17 +444,18 @@ class JobQuerySet(VerbQuerySet["Job"]):
         likely: object = None,
     ) -> Claim:
         """See jobs.claim.claim. `likely` is ignored, and kept for backward compatibility."""
-        return claim.claim(
-            self._rows(),
-            selection,
-            limit,
-            token,
-            worker,
-            expired,
-            since,
-            alone,
-            at_once,
+        request = claim.ClaimRequest(
+            selection=selection,
+            limit=limit,
+            token=token,
+            worker=worker,
+            solo=alone,
+            check_overdue=expired,
+            at_once=at_once,
         )
+        if since is not None:
+            return claim.find_claimed(self._rows(), request, since)
+        return claim.claim(self._rows(), request)
 
     @alters_data
     def claim_job(self, pk: int, token: UUID, worker: str) -> ClaimedJob | None:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass, field
-from itertools import takewhile
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from django.db.models import Case, Q, QuerySet, TextField, Value, When
 
@@ -103,12 +101,6 @@ class Admission:
     def gives_way(self) -> bool:
         """Whether the transaction is to end now, so that another claim gets what it has locked."""
         return len(self._busy) > self._busy_before
-
-    def until_it_gives_way(
-        self, targets: list[dict[str, Any]]
-    ) -> Iterator[dict[str, Any]]:
-        """Yield the targets of the claim, and stop once it gives way."""
-        return takewhile(lambda _: not self.gives_way, targets)
 
     def admit(
         self, found: list[db.ClaimedRow], most: int
@@ -246,7 +238,8 @@ class Admission:
     def _lock_slots(self, keys: set[str]) -> None:
         """Lock the slots of these keys that no other claim has locked, and read who has them."""
         slots = slots_of(self._rows)
-        held: dict[str, Any] = {}
+        # By key, its stored holders and whether a waiting job was woken since the last claim.
+        held: dict[str, tuple[object, bool]] = {}
         left = keys - self._locked.keys()
         for _ in attempts() if left else ():
             mine = slots.filter(key__in=sorted(left)).order_by("key")

@@ -4,6 +4,7 @@ Other packages import from here and ask by meaning ("may this statement run agai
 hardly ever name a vendor, and never an error number.
 """
 
+from django_leasequeue.db.base import QUEUES, WORKER_IDS
 from django_leasequeue.db.bounded_reads import (
     bounded_counts,
     earliest_times,
@@ -12,6 +13,18 @@ from django_leasequeue.db.bounded_reads import (
     first_match,
     indexes_only,
     key_ranges,
+)
+from django_leasequeue.db.claims import (
+    ClaimedRow,
+    ClaimTarget,
+    Lane,
+    RawTime,
+    claimed_rows,
+    lanes,
+    lanes_and_lines,
+    lock_due,
+    start_due,
+    start_locked,
 )
 from django_leasequeue.db.deletes import (
     delete,
@@ -35,6 +48,7 @@ from django_leasequeue.db.errors import (
     saying_what_to_migrate,
     try_to_connect,
 )
+from django_leasequeue.db.holders import count_skipped, find_holder
 from django_leasequeue.db.index_hints import force_index, force_index_in_writes
 from django_leasequeue.db.inserts import (
     bulk_insert_returns_ids,
@@ -89,19 +103,9 @@ from django_leasequeue.db.schema import (
     storage_statements,
     usual_storage_statements,
 )
+from django_leasequeue.db.settles import settle
 from django_leasequeue.db.statements import (
-    QUEUES,
-    WORKER_IDS,
-    ClaimedRow,
-    Lane,
-    claim,
-    claim_chosen,
-    claimed_rows,
-    count_skipped,
-    find_holder,
-    lanes,
-    lanes_and_lines,
-    settle,
+    can_write_without_transaction,
     which_have_rows,
 )
 from django_leasequeue.db.timestamps import (

@@ -1,35 +1,35 @@
-"""The statements that each job needs, as PostgreSQL takes them: see `statements`.
+"""The SQL that every job needs, for PostgreSQL. base.py describes each statement.
 
-Results have types that stay when a migration alters a column's, or fail once: a statement that a
-session has prepared must go on returning the same.
+A prepared statement fails once if the types of its result change. So the columns of a poll are
+cast, and keep their types when a migration alters the table.
 """
 
-_NOT_EXPIRED = """
-    (expires_at IS NULL OR started_at IS NOT NULL OR expires_at > STATEMENT_TIMESTAMP())
-"""
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
+from typing import Any
 
-# The row that has a dedup id, whether its dedup window lasts, and whether it has expired.
-# {columns}: those of a Job.
-FIND_HOLDER = """
-SELECT {columns}, dedup_until > STATEMENT_TIMESTAMP(),
-    started_at IS NULL AND expires_at <= COALESCE(finished_at, STATEMENT_TIMESTAMP())
-FROM leasequeue_job
-WHERE queue = %(queue)s AND dedup_id = %(dedup_id)s
-"""
+from django_leasequeue.claim_order import LANE_ORDER_SQL
+from django_leasequeue.db.base import (
+    IS_FIRST_START,
+    NOT_PAUSED,
+    UNBLOCK,
+    WORKER_IDS,
+    BaseStatements,
+    Parameters,
+)
+from django_leasequeue.states import Blocked
 
-COUNT_SKIPPED = """
-UPDATE leasequeue_job
-SET suppressed = suppressed + 1, last_suppressed_at = STATEMENT_TIMESTAMP()
-WHERE id = (SELECT id FROM leasequeue_job WHERE id = %(id)s FOR UPDATE SKIP LOCKED)
-"""
-
-# Seconds until the job expires; NULL if it has started before this claim.
-_EXPIRES_IN = """
-    CASE WHEN started_at IS NULL OR (status = 'running' AND started_at = last_attempted_at)
-    THEN DATE_PART('epoch', expires_at - STATEMENT_TIMESTAMP()) END
-"""
-# The columns of a ClaimedRow but for the last two, which the claim changes. Times come as numbers
-# or text, since Django has the driver make each datetime in Python.
+_NOW = "STATEMENT_TIMESTAMP()"
+_PLACEHOLDER = re.compile(r"%\((\w+)\)s")
+# Only with all of these columns in ORDER BY is the claim index the one cheap plan. Ordered by the
+# queue alone, the planner may choose the dedup index and scan finished rows.
+_INDEX_ORDER = f"suspect, queue, priority, {LANE_ORDER_SQL}"
+_EXPIRES_IN = (
+    f"CASE WHEN {IS_FIRST_START} THEN DATE_PART('epoch', expires_at - {_NOW}) END"
+)
+# The columns of a ClaimedRow except the last two, which the claim changes. Times are read as
+# numbers or strings, since Django makes the driver build each datetime in Python.
 _COLUMNS = f"""
     priority, DATE_PART('epoch', run_at), concurrency_limit, limits, timeout, {_EXPIRES_IN},
     DATE_PART('epoch', unblocked_at), trace_context, nonce,
@@ -38,141 +38,166 @@ _COLUMNS = f"""
 """
 
 
-def _of_limited(sql: str) -> str:
-    """Return the same statement for limited jobs, which have their own index."""
-    return sql.replace("AND blocked = 0", "AND blocked = 4 AND limits IS NOT NULL")
+@lru_cache
+def _to_positional(sql: str) -> tuple[str, list[str]]:
+    """Return the statement with positional placeholders, and the name that each had."""
+    return _PLACEHOLDER.sub("%s", sql.strip()), _PLACEHOLDER.findall(sql)
 
 
-# Each step asks the index for the head of the next lane: the cost is that of the lanes, not
-# of their rows ("loose index scan"). The full order makes the claim index the only cheap way:
-# by the queue alone the planner may take the dedup index and wade through finished rows.
-_ALL_HEADS = """
-    (SELECT suspect, queue, priority, run_at FROM leasequeue_job
-     WHERE status = 'pending' AND blocked = 0
-     ORDER BY suspect, queue, priority, run_at, id LIMIT 1)
-    UNION ALL
-    SELECT head.* FROM lanes CROSS JOIN LATERAL (
-        SELECT suspect, queue, priority, run_at FROM leasequeue_job
-        WHERE status = 'pending' AND blocked = 0
-            AND (suspect, queue, priority) > (lanes.suspect, lanes.queue, lanes.priority)
-        ORDER BY suspect, queue, priority, run_at, id LIMIT 1) head
-"""
-# For some queues alone: begin at the head of each, and never go on to another queue. The subquery
-# hides their number from the planner, which would else plan the statement anew each time.
-_HEADS_OF_QUEUES = """
-    SELECT head.* FROM (VALUES (0), (1)) kinds(suspect)
-    CROSS JOIN UNNEST((SELECT %(queues)s::text[])) wanted(queue) CROSS JOIN LATERAL (
-        SELECT suspect, queue, priority, run_at FROM leasequeue_job
-        WHERE status = 'pending' AND blocked = 0
-            AND suspect = kinds.suspect AND queue = wanted.queue
-        ORDER BY suspect, queue, priority, run_at, id LIMIT 1) head
-    UNION ALL
-    SELECT head.* FROM lanes CROSS JOIN LATERAL (
-        SELECT suspect, queue, priority, run_at FROM leasequeue_job
-        WHERE status = 'pending' AND blocked = 0
-            AND suspect = lanes.suspect AND queue = lanes.queue AND priority > lanes.priority
-        ORDER BY suspect, queue, priority, run_at, id LIMIT 1) head
-"""
-# Whether a job has a key is asked in the order of its index, which is then the only cheap way.
-# Paused queues are no join: PostgreSQL might sort for one.
-_LANES = """
-WITH RECURSIVE lanes(suspect, queue, priority, run_at) AS ({heads})
-SELECT queue::text, priority::int4,
-    EXTRACT(EPOCH FROM run_at - STATEMENT_TIMESTAMP())::float8, suspect::int4,
-    ((SELECT concurrency_key FROM leasequeue_job
-      WHERE blocked = 0 AND status = 'pending' AND concurrency_key IS NOT NULL
-      ORDER BY blocked, concurrency_key, id LIMIT 1) IS NOT NULL)::int4
-FROM lanes
-WHERE queue NOT IN (SELECT name FROM leasequeue_queue WHERE paused_at IS NOT NULL)
-"""
-_LIMITS = """
-UNION ALL
-SELECT NULL,
-    (SELECT blocked FROM leasequeue_job WHERE status = 'pending' AND limits IS NOT NULL
-     ORDER BY blocked, suspect, queue, priority, run_at, id LIMIT 1),
-    DATE_PART('epoch', (SELECT MIN(wake_at) FROM leasequeue_waitingline) - STATEMENT_TIMESTAMP()),
-    0, 0
-"""
-LANES = _LANES.format(heads=_ALL_HEADS) + _LIMITS
-LANES_OF_QUEUES = _LANES.format(heads=_HEADS_OF_QUEUES) + _LIMITS
-ALL_LANES, ALL_LANES_OF_QUEUES = (
-    f"SELECT a.*, 0 FROM ({sql}) a UNION ALL SELECT b.*, 1 FROM ({_of_limited(sql)}) b"
-    for sql in (_LANES.format(heads=_ALL_HEADS), _LANES.format(heads=_HEADS_OF_QUEUES))
-)
+class PostgreSQLStatements(BaseStatements):
+    now = _NOW
 
-_START = """
-    status = 'running',
-    processing_token = %(token)s,
-    processing_until = STATEMENT_TIMESTAMP() + %(lease)s * INTERVAL '1 second',
-    claims = claims + 1,
-    worker = %(worker)s::text,
-    worker_ids = RIGHT(worker_ids || %(worker)s::text || CHR(10), 4000),
-    started_at = COALESCE(started_at, {now}),
-    last_attempted_at = {now}
-"""
+    def bind(self, sql: str, values: Mapping[str, Any]) -> tuple[str, Parameters]:
+        # Execute wrappers such as django-pgtrigger's prepend a statement with a positional
+        # parameter, and psycopg can't mix positional and named ones.
+        sql, names = _to_positional(sql)
+        return sql, [values[name] for name in names]
 
-# An array is certain to be evaluated once, whatever way is then taken to the rows.
-CLAIM = f"""
-UPDATE leasequeue_job SET {_START.format(now="STATEMENT_TIMESTAMP()")}
-WHERE status = 'pending' AND id = ANY(ARRAY(
-    SELECT id FROM leasequeue_job
-    WHERE status = 'pending' AND blocked = 0 AND suspect = %(suspect)s AND queue = %(queue)s
-        AND priority = %(priority)s AND run_at <= STATEMENT_TIMESTAMP()
-        AND concurrency_key IS NULL
-        AND {_NOT_EXPIRED}
-    ORDER BY run_at, id LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
-RETURNING {_COLUMNS}, claims, last_attempted_at::text
-"""
+    def id_list(self, ids: Iterable[int]) -> str:
+        return "{" + ",".join(map(str, ids)) + "}"
 
-LOCK_DUE = f"""
-SELECT {_COLUMNS}, claims + 1, STATEMENT_TIMESTAMP()::text FROM leasequeue_job
-WHERE status = 'pending' AND blocked = 0 AND suspect = %(suspect)s AND queue = %(queue)s
-    AND priority = %(priority)s AND run_at <= STATEMENT_TIMESTAMP()
-    AND id <> ALL(%(unwritable)s::bigint[])
-    AND {_NOT_EXPIRED}
-ORDER BY run_at, id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
-"""
-LOCK_DUE_LIMITED = _of_limited(LOCK_DUE)
+    def string_list(self, values: Sequence[str]) -> list[str]:
+        return list(values)
 
-LOCK_ONE = f"""
-SELECT {_COLUMNS}, claims + 1, STATEMENT_TIMESTAMP()::text FROM leasequeue_job
-WHERE id = %(id)s AND status = 'pending' AND blocked IN (0, 1, 4, 5)
-    AND {_NOT_EXPIRED}
-    AND (%(even_if_not_due)s OR run_at <= STATEMENT_TIMESTAMP())
-FOR UPDATE SKIP LOCKED
-"""
+    def count_skipped(self) -> str:
+        return f"""
+            UPDATE {self.table} SET suppressed = suppressed + 1, last_suppressed_at = {_NOW}
+            WHERE id = (SELECT id FROM {self.table} WHERE id = %(id)s {self.for_update})
+        """
 
-START_LOCKED = f"""
-UPDATE leasequeue_job SET blocked = CASE WHEN limits IS NULL THEN 0 ELSE 4 END,
-    {_START.format(now="%(now)s::timestamptz")}
-WHERE status = 'pending' AND id = ANY(%(ids)s::bigint[])
-"""
+    def lanes(self, limited: bool, named_queues: bool) -> str:
+        # The search for a job with a key is ordered like its index, to make that the one cheap
+        # plan. Paused queues are not joined, since PostgreSQL might sort for a join.
+        heads = self._named_heads(limited) if named_queues else self._all_heads(limited)
+        return f"""
+            WITH RECURSIVE lanes(suspect, queue, priority, run_at) AS ({heads})
+            SELECT queue::text, priority::int4,
+                EXTRACT(EPOCH FROM run_at - {_NOW})::float8 AS due_in, suspect::int4,
+                ((SELECT concurrency_key FROM {self.table}
+                  WHERE blocked = {Blocked.NO} AND status = 'pending'
+                      AND concurrency_key IS NOT NULL
+                  ORDER BY blocked, concurrency_key, id LIMIT 1) IS NOT NULL) AS may_have_keys,
+                {limited} AS limited, NULL::int4 AS min_blocked, NULL::float8 AS line_due_in
+            FROM lanes WHERE {NOT_PAUSED}
+        """
 
-CLAIMED = f"""
-SELECT {_COLUMNS}, claims, last_attempted_at::text FROM leasequeue_job
-WHERE status = 'running' AND processing_token = %(token)s
-"""
+    def _all_heads(self, limited: bool) -> str:
+        """Select the first job of each lane.
 
-# An update can't pass over locked rows, a read can. WIDTH_BUCKET finds a row's place among the
-# sorted ids by binary search.
-SETTLE = """
-UPDATE leasequeue_job SET
-    status = 'succeeded',
-    attempts = attempts + 1,
-    result = COALESCE(%(result)s::text, %(results)s::jsonb ->> id::text),
-    finished_at = STATEMENT_TIMESTAMP(),
-    run_started_at = last_attempted_at
-        + (%(delays)s::float8[])[WIDTH_BUCKET(id, %(ids)s::bigint[])] * INTERVAL '1 microsecond',
-    run_seconds = (%(lengths)s::float8[])[WIDTH_BUCKET(id, %(ids)s::bigint[])] / 1000000,
-    last_token = processing_token,
-    processing_token = NULL,
-    processing_until = NULL
-WHERE id = ANY(ARRAY(
-    SELECT id FROM leasequeue_job
-    WHERE id = ANY(%(ids)s::bigint[])
-        AND processing_token = (%(tokens)s::uuid[])[WIDTH_BUCKET(id, %(firsts)s::bigint[])]
-        AND status = 'running' AND NOT rerun
-        AND processing_until > STATEMENT_TIMESTAMP() + %(buffer)s * INTERVAL '1 second'
-    FOR UPDATE SKIP LOCKED))
-RETURNING id
-"""
+        Each step of the recursion seeks the next lane in the index (a "loose index scan"), so the
+        cost depends on the number of lanes, not of jobs.
+        """
+        next_lane = (
+            "(suspect, queue, priority) > (lanes.suspect, lanes.queue, lanes.priority)"
+        )
+        return f"""
+            ({self._head(limited, "TRUE")})
+            UNION ALL
+            SELECT head.* FROM lanes CROSS JOIN LATERAL ({self._head(limited, next_lane)}) head
+        """
+
+    def _named_heads(self, limited: bool) -> str:
+        """Like _all_heads(), but start at each of `queues` and stay within that queue."""
+        first_lane = "suspect = kinds.suspect AND queue = named.queue"
+        next_lane = "suspect = lanes.suspect AND queue = lanes.queue AND priority > lanes.priority"
+        # The subquery hides the number of queues, or PostgreSQL would plan each execution again.
+        return f"""
+            SELECT head.* FROM (VALUES (0), (1)) kinds(suspect)
+            CROSS JOIN UNNEST((SELECT %(queues)s::text[])) named(queue)
+            CROSS JOIN LATERAL ({self._head(limited, first_lane)}) head
+            UNION ALL
+            SELECT head.* FROM lanes CROSS JOIN LATERAL ({self._head(limited, next_lane)}) head
+        """
+
+    def _head(self, limited: bool, condition: str) -> str:
+        """Select the first entry of the claim index that matches the condition."""
+        return f"""
+            SELECT suspect, queue, priority, run_at FROM {self.table}
+            WHERE status = 'pending' AND {self.not_blocked(limited)} AND {condition}
+            ORDER BY {_INDEX_ORDER} LIMIT 1
+        """
+
+    def limits_summary(self) -> str:
+        return f"""
+            SELECT NULL, NULL, NULL, NULL, NULL, NULL,
+                (SELECT blocked FROM {self.table} WHERE status = 'pending' AND limits IS NOT NULL
+                 ORDER BY blocked, {_INDEX_ORDER} LIMIT 1)::int4 AS min_blocked,
+                DATE_PART('epoch', (SELECT MIN(wake_at) FROM leasequeue_waitingline) - {_NOW})
+                    AS line_due_in
+        """
+
+    def _start(self, started_at: str) -> str:
+        """Return the assignments that make a job running."""
+        return f"""
+            status = 'running',
+            processing_token = %(token)s,
+            processing_until = {_NOW} + %(lease)s * INTERVAL '1 second',
+            claims = claims + 1,
+            worker = %(worker)s::text,
+            worker_ids = RIGHT(worker_ids || %(worker)s::text || CHR(10), {WORKER_IDS}),
+            started_at = COALESCE(started_at, {started_at}),
+            last_attempted_at = {started_at}
+        """
+
+    def start_due(self) -> str:
+        # ARRAY() guarantees that the subquery runs once, whatever the plan of the UPDATE.
+        return f"""
+            UPDATE {self.table} SET {self._start(_NOW)}
+            WHERE status = 'pending' AND id = ANY(ARRAY(
+                SELECT id FROM {self.table}
+                WHERE {self.due_in_lane(limited=False)} AND concurrency_key IS NULL
+                ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s {self.for_update}))
+            RETURNING {_COLUMNS}, claims, last_attempted_at::text
+        """
+
+    def lock_due(self, limited: bool) -> str:
+        return f"""
+            SELECT {_COLUMNS}, claims + 1, {_NOW}::text FROM {self.table}
+            WHERE {self.due_in_lane(limited)} AND id <> ALL(%(unwritable)s::bigint[])
+            ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s {self.for_update}
+        """
+
+    def lock_one(self) -> str:
+        return f"""
+            SELECT {_COLUMNS}, claims + 1, {_NOW}::text FROM {self.table}
+            WHERE {self.claimable_by_id} {self.for_update}
+        """
+
+    def start_locked(self) -> str:
+        return f"""
+            UPDATE {self.table} SET {UNBLOCK}, {self._start("%(now)s::timestamptz")}
+            WHERE status = 'pending' AND id = ANY(%(ids)s::bigint[])
+        """
+
+    def claimed(self) -> str:
+        return f"""
+            SELECT {_COLUMNS}, claims, last_attempted_at::text FROM {self.table}
+            WHERE status = 'running' AND processing_token = %(token)s
+        """
+
+    def settle(self) -> str:
+        # The subquery is there because only a SELECT can skip locked rows. WIDTH_BUCKET finds a
+        # row's index among the sorted ids by binary search.
+        index = "WIDTH_BUCKET(id, %(ids)s::bigint[])"
+        token_index = "WIDTH_BUCKET(id, %(firsts)s::bigint[])"
+        return f"""
+            UPDATE {self.table} SET
+                status = 'succeeded',
+                attempts = attempts + 1,
+                result = COALESCE(%(result)s::text, %(results)s::jsonb ->> id::text),
+                finished_at = {_NOW},
+                run_started_at = last_attempted_at
+                    + (%(delays)s::float8[])[{index}] * INTERVAL '1 microsecond',
+                run_seconds = (%(lengths)s::float8[])[{index}] / 1000000,
+                last_token = processing_token,
+                processing_token = NULL,
+                processing_until = NULL
+            WHERE id = ANY(ARRAY(
+                SELECT id FROM {self.table}
+                WHERE id = ANY(%(ids)s::bigint[])
+                    AND processing_token = (%(tokens)s::uuid[])[{token_index}]
+                    AND status = 'running' AND NOT rerun
+                    AND processing_until > {_NOW} + %(buffer)s * INTERVAL '1 second'
+                {self.for_update}))
+            RETURNING id
+        """

@@ -16,6 +16,7 @@ from typing import Any, cast
 from weakref import WeakKeyDictionary
 
 from django.db import NotSupportedError
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_leasequeue import clock
 
@@ -29,10 +30,10 @@ _DISCARD_INTERVAL = 30.0
 _discarded_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
 # By Django's connection, the driver's cursor that prepares statements. It stays open, since opening
 # a cursor takes as long as sending a statement.
-_cursors: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
+_cursors: WeakKeyDictionary[BaseDatabaseWrapper, Any] = WeakKeyDictionary()
 
 
-def is_own_session(connection: Any, pid: int) -> bool:
+def is_own_session(connection: BaseDatabaseWrapper, pid: int) -> bool:
     """Whether no pooler stands between the driver and the server process `pid`.
 
     `pid`: what the server answers to PG_BACKEND_PID(). When connecting, a pooler tells its
@@ -41,7 +42,9 @@ def is_own_session(connection: Any, pid: int) -> bool:
     return pid == connection.connection.info.backend_pid
 
 
-def set_on_own_session(connection: Any, values: Mapping[str, str]) -> bool:
+def set_on_own_session(
+    connection: BaseDatabaseWrapper, values: Mapping[str, str]
+) -> bool:
     """Set parameters until the connection is closed; False if the session may be another's.
 
     Then nothing is set: a pooler would hand the session to others as it was left.
@@ -57,7 +60,7 @@ def set_on_own_session(connection: Any, values: Mapping[str, str]) -> bool:
         return cursor.fetchone() is not None
 
 
-def prepare_statements(connection: Any) -> None:
+def prepare_statements(connection: BaseDatabaseWrapper) -> None:
     """Let fetch() prepare statements until the connection is closed. For a worker's own one."""
     driver = connection.connection
     if hasattr(driver, "prepare_threshold"):  # psycopg 3
@@ -70,7 +73,9 @@ def prepare_statements(connection: Any) -> None:
 
 
 def fetch(
-    connection: Any, sql: str, params: Sequence[Any] | Mapping[str, Any] | None
+    connection: BaseDatabaseWrapper,
+    sql: str,
+    params: Sequence[Any] | Mapping[str, Any] | None,
 ) -> list[tuple[Any, ...]]:
     """Return the rows of a statement, which is prepared if prepare_statements() was called.
 

@@ -1,183 +1,196 @@
-"""The statements that each job needs, as SQLite takes them: see `statements`.
+"""The SQL that every job needs, for SQLite. base.py describes each statement.
 
-SQLite has usually counted nothing by which to choose an index, so each is named. NOT INDEXED
-leaves the way by primary key. Lists are JSON.
-
-Python's driver gives up the GIL for each row and each value that it reads, while the statement
-keeps the write lock. So claims and settles of many jobs have forms that return fewer of them.
+SQLite usually has no statistics by which to choose an index, so each statement names its index.
+NOT INDEXED leaves only the lookup by primary key. Lists are passed as JSON. There is no FOR UPDATE:
+a transaction that reads jobs in order to start them already holds the write lock.
 """
 
-# Seconds until the job expires; NULL if it has started before this claim.
-_EXPIRES_IN = """
-    CASE WHEN started_at IS NULL OR (status = 'running' AND started_at = last_attempted_at)
-    THEN (JULIANDAY(expires_at) - JULIANDAY('now')) * 86400.0 END
-"""
-# The columns of a ClaimedRow but for the last two, which the claim changes.
+import json
+from collections.abc import Iterable, Sequence
+
+from django_leasequeue.claim_order import LANE_ORDER_SQL
+from django_leasequeue.db.base import (
+    IS_FIRST_START,
+    NOT_PAUSED,
+    UNBLOCK,
+    WORKER_IDS,
+    BaseStatements,
+)
+from django_leasequeue.states import Blocked
+
+# SQLite counts milliseconds. The zeros give all stored strings the same length, so that they
+# compare as the times do.
+_FORMAT = "'%%Y-%%m-%%d %%H:%%M:%%f000'"
+_NOW = f"STRFTIME({_FORMAT}, 'now')"
+# The Julian day at which the year 9999 ends.
+_END_OF_CALENDAR = 5373484.5
+
+
+def _seconds_until(julian_day: str) -> str:
+    return f"({julian_day} - JULIANDAY('now')) * 86400.0"
+
+
+_EXPIRES_IN = (
+    f"CASE WHEN {IS_FIRST_START} THEN {_seconds_until('JULIANDAY(expires_at)')} END"
+)
+# The columns of a ClaimedRow except the last two, which the claim changes.
 _COLUMNS = f"""
     priority, run_at, concurrency_limit, limits, timeout, {_EXPIRES_IN},
     unblocked_at, trace_context, nonce, CASE WHEN nonce IS NULL THEN created_at END,
     id, queue, task, args, kwargs,
     meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
 """
-# SQLite counts milliseconds; the zeros keep all stored texts of one length, so that they compare
-# as the times do.
-_NOW = "STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f000', 'now')"
-
-_NOT_EXPIRED = f"(expires_at IS NULL OR started_at IS NOT NULL OR expires_at > {_NOW})"
-
-# The row that has a dedup id, whether its dedup window lasts, and whether it has expired.
-# {columns}: those of a Job.
-FIND_HOLDER = f"""
-SELECT {{columns}}, dedup_until > {_NOW},
-    started_at IS NULL AND expires_at <= COALESCE(finished_at, {_NOW})
-FROM leasequeue_job
-WHERE queue = %(queue)s AND dedup_id = %(dedup_id)s
-"""
-
-COUNT_SKIPPED = f"""
-UPDATE leasequeue_job SET suppressed = suppressed + 1, last_suppressed_at = {_NOW}
-WHERE id = %(id)s
-"""
 
 
-def _of_limited(sql: str) -> str:
-    """Return the same statement for limited jobs, which have their own index."""
-    sql = sql.replace("leasequeue_claim", "leasequeue_limited")
-    return sql.replace("AND blocked = 0", "AND blocked = 4 AND limits IS NOT NULL")
+class SQLiteStatements(BaseStatements):
+    now = _NOW
 
+    def id_list(self, ids: Iterable[int]) -> str:
+        return f"[{','.join(map(str, ids))}]"
 
-# There is no LATERAL, and an index is sought by one bound at a time: the next larger queue, then
-# the next smaller priority. The cost is that of the lanes, not of their rows.
-_ALL_QUEUES = """
-    SELECT k.suspect, (SELECT MIN(queue) FROM leasequeue_job INDEXED BY leasequeue_claim
-        WHERE status = 'pending' AND blocked = 0 AND suspect = k.suspect)
-    FROM kinds k
-    UNION ALL
-    SELECT q.suspect, (SELECT MIN(queue) FROM leasequeue_job INDEXED BY leasequeue_claim
-        WHERE status = 'pending' AND blocked = 0 AND suspect = q.suspect AND queue > q.queue)
-    FROM queues q WHERE q.queue IS NOT NULL
-"""
-_SOME_QUEUES = "SELECT suspect, value FROM kinds, JSON_EACH(%(queues)s)"
-# There is no time in the last half of 9999's last millisecond, nor in what is no time at all: they
-# count as the end of the calendar, since NULL would stop the claims of all other jobs.
-_LANES = """
-WITH RECURSIVE kinds(suspect) AS (VALUES (0), (1)), queues(suspect, queue) AS ({queues}),
-lanes(suspect, queue, priority) AS (
-    SELECT q.suspect, q.queue,
-        (SELECT MAX(priority) FROM leasequeue_job INDEXED BY leasequeue_claim
-         WHERE status = 'pending' AND blocked = 0 AND suspect = q.suspect AND queue = q.queue)
-    FROM queues q WHERE q.queue IS NOT NULL
-    UNION ALL
-    SELECT l.suspect, l.queue,
-        (SELECT MAX(priority) FROM leasequeue_job INDEXED BY leasequeue_claim
-         WHERE status = 'pending' AND blocked = 0 AND suspect = l.suspect AND queue = l.queue
-             AND priority < l.priority)
-    FROM lanes l WHERE l.priority IS NOT NULL
-), heads(suspect, queue, priority, run_at) AS MATERIALIZED (
-    SELECT l.suspect, l.queue, l.priority,
-        (SELECT MIN(run_at) FROM leasequeue_job INDEXED BY leasequeue_claim
-         WHERE status = 'pending' AND blocked = 0 AND suspect = l.suspect AND queue = l.queue
-             AND priority = l.priority)
-    FROM lanes l WHERE l.priority IS NOT NULL
-)
-SELECT queue, priority,
-    (COALESCE(JULIANDAY(run_at), 5373484.5) - JULIANDAY('now')) * 86400.0, suspect,
-    (SELECT concurrency_key FROM leasequeue_job INDEXED BY leasequeue_keyed
-     WHERE blocked = 0 AND status = 'pending' AND concurrency_key IS NOT NULL
-     ORDER BY blocked, concurrency_key, id LIMIT 1) IS NOT NULL
-FROM heads WHERE run_at IS NOT NULL
-    AND queue NOT IN (SELECT name FROM leasequeue_queue WHERE paused_at IS NOT NULL)
-"""
-_LIMITS = """
-UNION ALL
-SELECT NULL,
-    (SELECT MIN(blocked) FROM leasequeue_job INDEXED BY leasequeue_limited
-     WHERE status = 'pending' AND limits IS NOT NULL),
-    (JULIANDAY((SELECT MIN(wake_at) FROM leasequeue_waitingline)) - JULIANDAY('now')) * 86400.0,
-    0, 0
-"""
-LANES = _LANES.format(queues=_ALL_QUEUES) + _LIMITS
-LANES_OF_QUEUES = _LANES.format(queues=_SOME_QUEUES) + _LIMITS
-# SQLite evaluates 'now' again between the rows that it returns, so lanes that are fetched later
-# would seem older. ORDER BY makes SQLite compute all rows first, which a MATERIALIZED CTE only
-# does from version 3.39 on.
-ALL_LANES, ALL_LANES_OF_QUEUES = (
-    f"SELECT * FROM (SELECT a.*, 0 FROM ({sql}) a "
-    f"UNION ALL SELECT b.*, 1 FROM ({_of_limited(sql)}) b) ORDER BY 3"
-    for sql in (_LANES.format(queues=_ALL_QUEUES), _LANES.format(queues=_SOME_QUEUES))
-)
+    def string_list(self, values: Sequence[str]) -> str:
+        return json.dumps(values)
 
-_START = """
-    status = 'running',
-    processing_token = %(token)s,
-    processing_until =
-        STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f000', 'now', %(lease)s || ' seconds'),
-    claims = claims + 1,
-    worker = %(worker)s,
-    worker_ids = SUBSTR(worker_ids || %(worker)s || CHAR(10), -4000),
-    started_at = COALESCE(started_at, {now}),
-    last_attempted_at = {now}
-"""
+    def _claim_index(self, limited: bool) -> str:
+        """Return the table with the index in which a claim finds its jobs."""
+        index = "leasequeue_limited" if limited else "leasequeue_claim"
+        return f"{self.table} INDEXED BY {index}"
 
-CLAIM = f"""
-UPDATE leasequeue_job NOT INDEXED SET {_START.format(now=_NOW)}
-WHERE status = 'pending' AND id IN (
-    SELECT id FROM leasequeue_job INDEXED BY leasequeue_claim
-    WHERE status = 'pending' AND blocked = 0 AND suspect = %(suspect)s AND queue = %(queue)s
-        AND priority = %(priority)s AND run_at <= {_NOW} AND concurrency_key IS NULL
-        AND {_NOT_EXPIRED}
-    ORDER BY run_at, id LIMIT %(limit)s)
-RETURNING {_COLUMNS}, claims, last_attempted_at
-"""
-CLAIM_AS_JSON = CLAIM.replace("RETURNING", "RETURNING JSON_ARRAY(") + ")"
+    def count_skipped(self) -> str:
+        return f"""
+            UPDATE {self.table} SET suppressed = suppressed + 1, last_suppressed_at = {_NOW}
+            WHERE id = %(id)s
+        """
 
-# The transaction has the write lock by then.
-LOCK_DUE = f"""
-SELECT {_COLUMNS}, claims + 1, {_NOW} FROM leasequeue_job INDEXED BY leasequeue_claim
-WHERE status = 'pending' AND blocked = 0 AND suspect = %(suspect)s AND queue = %(queue)s
-    AND priority = %(priority)s AND run_at <= {_NOW}
-    AND id NOT IN (SELECT value FROM JSON_EACH(%(unwritable)s))
-    AND {_NOT_EXPIRED}
-ORDER BY run_at, id LIMIT %(limit)s
-"""
-LOCK_DUE_LIMITED = _of_limited(LOCK_DUE)
+    def lanes(self, limited: bool, named_queues: bool) -> str:
+        # SQLite has no LATERAL and seeks an index by one bound at a time: first the next queue,
+        # then the next lower priority. The cost depends on the number of lanes, not of jobs.
+        jobs = f"""
+            {self._claim_index(limited)} WHERE status = 'pending' AND {self.not_blocked(limited)}
+        """
+        if named_queues:
+            queues = "SELECT suspect, value FROM kinds, JSON_EACH(%(queues)s)"
+        else:
+            queues = f"""
+                SELECT k.suspect, (SELECT MIN(queue) FROM {jobs} AND suspect = k.suspect)
+                FROM kinds k
+                UNION ALL
+                SELECT q.suspect,
+                    (SELECT MIN(queue) FROM {jobs} AND suspect = q.suspect AND queue > q.queue)
+                FROM queues q WHERE q.queue IS NOT NULL
+            """
+        # JULIANDAY() is NULL for an invalid time, and for the last half millisecond of 9999. A NULL
+        # would stop the claims of all other jobs.
+        due_in = _seconds_until(f"COALESCE(JULIANDAY(run_at), {_END_OF_CALENDAR})")
+        return f"""
+            WITH RECURSIVE kinds(suspect) AS (VALUES (0), (1)),
+            queues(suspect, queue) AS ({queues}),
+            lanes(suspect, queue, priority) AS (
+                SELECT q.suspect, q.queue,
+                    (SELECT MAX(priority) FROM {jobs} AND suspect = q.suspect AND queue = q.queue)
+                FROM queues q WHERE q.queue IS NOT NULL
+                UNION ALL
+                SELECT l.suspect, l.queue,
+                    (SELECT MAX(priority) FROM {jobs} AND suspect = l.suspect AND queue = l.queue
+                        AND priority < l.priority)
+                FROM lanes l WHERE l.priority IS NOT NULL
+            ), heads(suspect, queue, priority, run_at) AS MATERIALIZED (
+                SELECT l.suspect, l.queue, l.priority,
+                    (SELECT MIN(run_at) FROM {jobs} AND suspect = l.suspect AND queue = l.queue
+                        AND priority = l.priority)
+                FROM lanes l WHERE l.priority IS NOT NULL
+            )
+            SELECT queue, priority, {due_in} AS due_in, suspect,
+                (SELECT concurrency_key FROM {self.table} INDEXED BY leasequeue_keyed
+                 WHERE blocked = {Blocked.NO} AND status = 'pending' AND concurrency_key IS NOT NULL
+                 ORDER BY blocked, concurrency_key, id LIMIT 1) IS NOT NULL AS may_have_keys,
+                {limited} AS limited, NULL AS min_blocked, NULL AS line_due_in
+            FROM heads WHERE run_at IS NOT NULL AND {NOT_PAUSED}
+        """
 
-LOCK_ONE = f"""
-SELECT {_COLUMNS}, claims + 1, {_NOW} FROM leasequeue_job NOT INDEXED
-WHERE id = %(id)s AND status = 'pending' AND blocked IN (0, 1, 4, 5)
-    AND {_NOT_EXPIRED}
-    AND (%(even_if_not_due)s OR run_at <= {_NOW})
-"""
+    def limits_summary(self) -> str:
+        first_wake = "JULIANDAY((SELECT MIN(wake_at) FROM leasequeue_waitingline))"
+        return f"""
+            SELECT NULL, NULL, NULL, NULL, NULL, NULL,
+                (SELECT MIN(blocked) FROM {self._claim_index(limited=True)}
+                 WHERE status = 'pending' AND limits IS NOT NULL) AS min_blocked,
+                {_seconds_until(first_wake)} AS line_due_in
+        """
 
-START_LOCKED = f"""
-UPDATE leasequeue_job NOT INDEXED SET blocked = CASE WHEN limits IS NULL THEN 0 ELSE 4 END,
-    {_START.format(now="%(now)s")}
-WHERE status = 'pending' AND id IN (SELECT value FROM JSON_EACH(%(ids)s))
-"""
+    def all_lanes(self, named_queues: bool) -> str:
+        # SQLite evaluates 'now' again between the rows that it returns, so lanes that are fetched
+        # later would seem older. ORDER BY makes SQLite compute all rows first, which a MATERIALIZED
+        # CTE only does from version 3.39 on.
+        return f"SELECT * FROM ({super().all_lanes(named_queues)}) ORDER BY due_in"
 
-CLAIMED = f"""
-SELECT {_COLUMNS}, claims, last_attempted_at FROM leasequeue_job
-WHERE status = 'running' AND processing_token = %(token)s
-"""
+    def _start(self, started_at: str) -> str:
+        """Return the assignments that make a job running."""
+        return f"""
+            status = 'running',
+            processing_token = %(token)s,
+            processing_until = STRFTIME({_FORMAT}, 'now', %(lease)s || ' seconds'),
+            claims = claims + 1,
+            worker = %(worker)s,
+            worker_ids = SUBSTR(worker_ids || %(worker)s || CHAR(10), -{WORKER_IDS}),
+            started_at = COALESCE(started_at, {started_at}),
+            last_attempted_at = {started_at}
+        """
 
-# In a transaction that keeps all others out, the token alone is the guard. `runs`: by job id,
-# [token, microseconds from the claim to the run's start, microseconds that the run took].
-SETTLE_WITHOUT_IDS = f"""
-UPDATE leasequeue_job NOT INDEXED SET
-    status = 'succeeded',
-    attempts = attempts + 1,
-    result = COALESCE(%(result)s, JSON_EXTRACT(%(results)s, '$."' || id || '"')),
-    finished_at = {_NOW},
-    run_started_at = STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f000',
-        JULIANDAY(last_attempted_at) + JSON_EXTRACT(run, '$[1]') / 1000 / 864e5),
-    run_seconds = JSON_EXTRACT(run, '$[2]') / 1e6,
-    last_token = processing_token,
-    processing_token = NULL,
-    processing_until = NULL
-FROM (SELECT CAST(key AS INTEGER) AS job, value AS run FROM JSON_EACH(%(runs)s))
-WHERE id = job AND processing_token = JSON_EXTRACT(run, '$[0]')
-    AND status = 'running' AND NOT rerun
-    AND (%(token_only)s OR processing_until >
-        STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f000', 'now', %(buffer)s || ' seconds'))
-"""
-SETTLE = f"{SETTLE_WITHOUT_IDS}RETURNING id"
+    def start_due(self) -> str:
+        return f"""
+            UPDATE {self.table} NOT INDEXED SET {self._start(_NOW)}
+            WHERE status = 'pending' AND id IN (
+                SELECT id FROM {self._claim_index(limited=False)}
+                WHERE {self.due_in_lane(limited=False)} AND concurrency_key IS NULL
+                ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s)
+            RETURNING {_COLUMNS}, claims, last_attempted_at
+        """
+
+    def lock_due(self, limited: bool) -> str:
+        return f"""
+            SELECT {_COLUMNS}, claims + 1, {_NOW} FROM {self._claim_index(limited)}
+            WHERE {self.due_in_lane(limited)}
+                AND id NOT IN (SELECT value FROM JSON_EACH(%(unwritable)s))
+            ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s
+        """
+
+    def lock_one(self) -> str:
+        return f"""
+            SELECT {_COLUMNS}, claims + 1, {_NOW} FROM {self.table} NOT INDEXED
+            WHERE {self.claimable_by_id}
+        """
+
+    def start_locked(self) -> str:
+        return f"""
+            UPDATE {self.table} NOT INDEXED SET {UNBLOCK}, {self._start("%(now)s")}
+            WHERE status = 'pending' AND id IN (SELECT value FROM JSON_EACH(%(ids)s))
+        """
+
+    def claimed(self) -> str:
+        return f"""
+            SELECT {_COLUMNS}, claims, last_attempted_at FROM {self.table}
+            WHERE status = 'running' AND processing_token = %(token)s
+        """
+
+    def settle(self) -> str:
+        # `runs` maps each job id to [token, microseconds from the claim to the start of the run,
+        # microseconds that the run took].
+        return f"""
+            UPDATE {self.table} NOT INDEXED SET
+                status = 'succeeded',
+                attempts = attempts + 1,
+                result = COALESCE(%(result)s, JSON_EXTRACT(%(results)s, '$."' || id || '"')),
+                finished_at = {_NOW},
+                run_started_at = STRFTIME({_FORMAT},
+                    JULIANDAY(last_attempted_at) + JSON_EXTRACT(run, '$[1]') / 1000 / 864e5),
+                run_seconds = JSON_EXTRACT(run, '$[2]') / 1e6,
+                last_token = processing_token,
+                processing_token = NULL,
+                processing_until = NULL
+            FROM (SELECT CAST(key AS INTEGER) AS job, value AS run FROM JSON_EACH(%(runs)s))
+            WHERE id = job AND processing_token = JSON_EXTRACT(run, '$[0]')
+                AND status = 'running' AND NOT rerun
+                AND (%(token_only)s
+                    OR processing_until > STRFTIME({_FORMAT}, 'now', %(buffer)s || ' seconds'))
+            RETURNING id
+        """

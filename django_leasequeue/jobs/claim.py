@@ -1,375 +1,433 @@
-"""Claim: a worker takes pending jobs that are due; from then on they run, on its lease.
+"""Claim: a worker takes pending jobs that are due, and holds them on a lease while they run.
 
-Before that, running jobs whose lease is past become pending again, and jobs that have expired
-are cancelled.
+A claim has three steps:
 
-A claim goes lane by lane in claim order. It reads and locks rows through the claim index,
-passing over those that are locked (SKIP LOCKED), and updates what it has locked; on SQLite
-under the write lock. That read brings all that a run needs. If candidates were read without
-a lock, all workers would want the same rows.
+1. Now and then, it recovers jobs whose lease has ended and cancels expired ones (recovery.py).
+2. It polls for lanes (the jobs of one queue and priority) that are due, without taking a lock.
+3. It starts jobs, lane by lane in claim order, on one of two paths. Without limits, that is one
+   UPDATE per lane. With limits (concurrency keys or rates), it locks rows, lets an Admission choose
+   among them, and starts the chosen jobs. MySQL and MariaDB always take the second path.
 
-Jobs under which a worker was lost are claimed apart from all others, since they run solo: see
-docs/workers.md.
+Step 3 locks rows as it reads them, and skips those that are locked (SKIP LOCKED; SQLite has one
+write lock instead). If candidates were read without a lock, all workers would compete for the same
+rows. Jobs whose worker was lost are claimed separately, since they run solo: see docs/workers.md.
 
 A claim skips a job that is due if
 
-- its queue is paused (LANES in db/postgresql.py, mysql.py, sqlite.py), or not one of the
-  worker's (_claim, by QueueSelection.rank);
-- `blocked` in its row says that it waits for a group, for predecessors, for a slot or for its turn
-  in a line (states.py has the values); workflows/groups.py, workflows/followers.py,
-  concurrency/slots.py and concurrency/lines.py end those waits;
-- it has expired (_NOT_EXPIRED in the statements);
-- it is solo and the claim is for others, or the reverse (worker/child/loop.py, SoloPolicy);
-- the claim reaches its limit before it (worker/child/executor.py, Executor.room), or reads no
-  further past jobs that must wait (claim_chosen in db/statements.py);
-- another transaction has its row locked (SKIP LOCKED in the statements), or the database refused
-  to change the row within the last minute (db/locks.py), or over 100 refused rows precede it
-  (_around_refusals);
-- its key has no free slot, or only one for an earlier job, or another claim has the key locked
+- its queue is paused (NOT_PAUSED in db/base.py), or is not one of the worker's (_poll);
+- it is blocked by a group, by predecessors, by a slot or by a waiting line (Blocked in states.py);
+- it has expired (not_expired in db/base.py);
+- it is solo and the claim is for other jobs, or the reverse (SoloPolicy in worker/child/loop.py);
+- the claim reaches its limit first (Executor.room in worker/child/executor.py), or stops reading
+  after many jobs that must wait (_start_admitted);
+- another transaction has locked its row, or the database refused to change the row within the last
+  minute (unwritable_jobs in db/), or over 100 refused rows precede it (_start_one_by_one);
+- its key has no free slot, or only one for an earlier job, or another claim has locked the key
   (concurrency/admission.py);
 - it is limited, and one of its limits has no room for it (concurrency/lines.py); or it is, or comes
-  after, a limited job that the worker could not start at once (claim_chosen);
-- it has a key, and was dispatched after this claim had seen no job with one;
-- the answer to the last claim was lost: then this one returns only what that one took.
+  after, a limited job that the worker could not start immediately (_start_with_limits);
+- it has a key, and was dispatched after this claim's poll had found no job with a key;
+- the reply to the last claim was lost, so that only that claim's jobs are returned (find_claimed).
 
-No claim is sent while the process is full, has had its share of --stop-after or --max-jobs, stops,
-runs a solo job, or waits for its other jobs to end before it runs one (worker/child/loop.py), nor
-while the database or the supervisor can't be reached (worker/child/claimer.py).
+No claim is sent while the process is full, has had its share of --stop-after or --max-jobs, is
+stopping, runs a solo job, or waits for its other jobs to end before it runs one
+(worker/child/loop.py), nor while the database or the supervisor is unreachable
+(worker/child/claimer.py).
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
 from functools import partial
-from operator import itemgetter
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 from uuid import UUID
 
 from django.db import Error, transaction
-from django.db.models import Q, QuerySet
+from django.db.models import QuerySet
 
 from django_leasequeue import clock, db
-from django_leasequeue.claim_order import LANE_ORDER
-from django_leasequeue.concurrency import concurrency_keys, lines, slots
+from django_leasequeue.claim_order import LANE_ORDER, claim_sort_key
+from django_leasequeue.concurrency import lines, slots
 from django_leasequeue.concurrency.admission import Admission, MissingSlots
 from django_leasequeue.conf import conf
-from django_leasequeue.fields import read_json
 from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.queues import QueueSelection
-from django_leasequeue.jobs.row_updates import (
-    log_changes,
-    release_columns,
-    rows_to_release,
-)
+from django_leasequeue.jobs.recovery import end_overdue
 from django_leasequeue.states import Blocked, Status
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Seconds for which a claim is repeated through passing trouble; the worker's loop asks again
-# anyway.
-RERUN_FOR = 5.0
-# Jobs that the database refuses to change, past which one claim looks for others.
-_REFUSALS = 100
-# Jobs whose leases are past that one claim makes pending.
-_RECOVERED = 500
-# Where a row that a claim returns has the first field of a ClaimedJob.
-_FIRST = db.ClaimedRow._fields.index("id")
+# Seconds to retry a claim after transient errors. After that, the worker's loop tries again.
+RETRY_SECONDS = 5.0
+# Maximum number of rows that refuse an UPDATE which one claim skips in a lane.
+_MAX_REFUSALS = 100
+# While jobs must wait for a limit, a claim reads a lane repeatedly, with more rows each time.
+_MAX_READS = 5
+_MIN_REREAD_ROWS, _MAX_REREAD_ROWS = 50, 500
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClaimRequest:
+    """Which jobs a worker asks for, and how many."""
+
+    selection: QueueSelection
+    limit: int
+    token: UUID
+    worker: str
+    # Whether to claim solo jobs instead of all others.
+    solo: bool = False
+    # Whether to check first for leases that have ended and for jobs that have expired.
+    check_overdue: bool = False
+    # How many jobs the worker can start immediately; None if all of them.
+    at_once: int | None = None
+
+    @property
+    def max_limited(self) -> int:
+        """The limit for limited jobs, which must not wait in the worker once they are claimed."""
+        return self.limit if self.at_once is None else min(self.limit, self.at_once)
+
+    def target(self, lane: db.Lane) -> db.ClaimTarget:
+        """Return the target for claiming jobs from a lane."""
+        return db.ClaimTarget(
+            token=self.token,
+            worker=self.worker,
+            lease_seconds=conf.lease(lane.queue),
+            lane=lane,
+        )
 
 
 class Claim(NamedTuple):
-    """What a claim returns.
+    """The result of a claim."""
 
-    `jobs`: in the order in which they are to be run. `due_in`: seconds until the next
-    job is due that the same claim would take; 0 or less if more are due now, None if there is
-    none. `solo_due`: whether solo jobs were due; `keyed`: whether jobs with a concurrency key
-    were. `moved_lines`: whether waiting lines have changed, so that another claim may find more.
-    """
-
+    # In the order in which they are to run.
     jobs: list[ClaimedJob]
+    # Seconds until the same request would find a due job: 0 or less if more may be due now, None if
+    # no job is waiting.
     due_in: float | None
+    # Whether solo jobs were due.
     solo_due: bool = False
+    # Whether jobs with a concurrency key were due.
     keyed: bool = False
-    # Whether expired jobs may be left to cancel: the next claim should look again.
+    # Whether expired jobs may be left, so that the next claim should check again.
     more_expired: bool = False
+    # Whether waiting lines have changed, so that another claim may find more jobs.
     moved_lines: bool = False
 
 
-def claim(
-    rows: QuerySet[Job],
-    selection: QueueSelection,
-    limit: int,
-    token: UUID,
-    worker: str,
-    expired: bool,
-    since: float | None,
-    solo: bool,
-    at_once: int | None = None,
-) -> Claim:
-    """Take up to `limit` jobs for `worker` under `token`, and return them.
+class _Poll(NamedTuple):
+    """What a claim has found out before it takes a lock."""
 
-    `solo`: whether to take solo jobs, or all others. `expired`: whether to look first for
-    leases that are past, and for jobs that have expired.
+    # The lanes to claim from, in claim order.
+    due: list[db.Lane]
+    # Seconds until each requested lane is due, and until the next waiting line is.
+    waits: list[float]
+    solo_due: bool
+    moved_lines: bool
 
-    `since`: None for a fresh token. If the answer to a claim was lost,
-    the time by `clock.now()` at which it was first sent: then the jobs that it took are
-    returned, as far as their leases last, and no others are taken. Raises the database's
-    error if passing trouble does not pass within 5 s.
 
-    `at_once`: how many of the jobs the worker starts at once; None if all. Limited jobs are not
-    claimed beyond that.
+class _Started(NamedTuple):
+    """The rows that a claim has started, and what it has learned about limits."""
+
+    rows: list[db.ClaimedRow]
+    saw_keys: bool = False
+    moved_lines: bool = False
+
+
+def claim(rows: QuerySet[Job], request: ClaimRequest) -> Claim:
+    """Start the jobs that the request asks for, and return them.
+
+    Raises the database's error if a transient error lasts longer than RETRY_SECONDS.
     """
-    if since is not None:
-        found = db.retry_transient(rows.db, RERUN_FOR, db.claimed_rows, rows, token)
-        claimed = _jobs(found, selection, token, worker, since)
-        return Claim([job for job in claimed if job.is_held], 0.0)
-
-    def take() -> Claim:
-        more = expired and _end_overdue(rows, selection)
-        done = _claim(rows, selection, limit, token, worker, expired, solo, at_once)
-        return done._replace(due_in=0.0, more_expired=True) if more else done
-
-    return db.retry_transient(rows.db, RERUN_FOR, take)
+    return db.retry_transient(rows.db, RETRY_SECONDS, _claim, rows, request)
 
 
-def _claim(
-    rows: QuerySet[Job],
-    selection: QueueSelection,
-    limit: int,
-    token: UUID,
-    worker: str,
-    expired: bool,
-    solo: bool,
-    at_once: int | None,
-) -> Claim:
+def _claim(rows: QuerySet[Job], request: ClaimRequest) -> Claim:
+    more_expired = request.check_overdue and end_overdue(rows, request.selection)
     sent_at = clock.now()
-    wanted = None if selection.accepts_all else selection.named
-    seen, line_due_in = db.lanes_and_lines(rows, wanted)
+    poll = _poll(rows, request)
+    started, waits = _Started([]), poll.waits
+    # If nothing is due, no lock is taken and no transaction is opened.
+    if poll.due:
+        unwritable = db.unwritable_jobs(rows.db)
+        started = _start(rows, request, poll.due, unwritable)
+        if not started.rows and request.check_overdue and not started.saw_keys:
+            _cancel_expired_heads(rows, poll.due, unwritable)
+        if not started.rows and unwritable:
+            # A lane with only unwritable jobs must not count as due, or the worker would spin.
+            waits = [wait for wait in waits if wait > 0]
+            if any(_due_jobs(rows, lane, unwritable).exists() for lane in poll.due):
+                waits.append(0.0)
+    return Claim(
+        jobs=_build_jobs(started.rows, request, sent_at),
+        due_in=0.0 if more_expired else min(waits, default=None),
+        solo_due=poll.solo_due,
+        keyed=started.saw_keys,
+        more_expired=more_expired,
+        moved_lines=poll.moved_lines or started.moved_lines,
+    )
+
+
+def _poll(rows: QuerySet[Job], request: ClaimRequest) -> _Poll:
+    """Read the lanes of the worker's queues, after advancing the waiting lines that are due."""
+    selection = request.selection
+    queues = None if selection.accepts_all else selection.named
+    lanes, line_due_in = db.lanes_and_lines(rows, queues)
     moved = line_due_in is not None and line_due_in <= 0 and lines.advance_due(rows)
     if moved:
-        seen, line_due_in = db.lanes_and_lines(rows, wanted)
-    lanes = sorted(
-        (selection.rank(lane.queue), -lane.priority, lane.due_in, lane)
-        for lane in seen
-        if selection.rank(lane.queue) is not None
+        lanes, line_due_in = db.lanes_and_lines(rows, queues)
+    ranked = sorted(
+        (rank, claim_sort_key(lane.priority, lane.due_in), lane)
+        for lane in lanes
+        if (rank := selection.rank(lane.queue)) is not None
     )
-    waits = [wait for _, _, wait, lane in lanes if lane.solo == solo]
-    if line_due_in is not None and not solo:
+    lanes = [lane for *_, lane in ranked]
+    requested = [lane for lane in lanes if lane.solo == request.solo]
+    waits = [lane.due_in for lane in requested]
+    if line_due_in is not None and not request.solo:
         waits.append(line_due_in)
-    due = [lane for _, _, wait, lane in lanes if wait <= 0 and lane.solo == solo]
-    solo_due = any(wait <= 0 and lane.solo for _, _, wait, lane in lanes)
-    # If nothing is due, no lock is taken and no transaction opened.
-    if not due:
-        return Claim([], min(waits, default=None), solo_due, moved_lines=moved)
-    targets = [_target(lane, token, worker) for lane in due]
-    unwritable = db.unwritable_jobs(rows.db)
+    return _Poll(
+        due=[lane for lane in requested if lane.due_in <= 0],
+        waits=waits,
+        solo_due=any(lane.solo and lane.due_in <= 0 for lane in lanes),
+        moved_lines=moved,
+    )
+
+
+def _start(
+    rows: QuerySet[Job],
+    request: ClaimRequest,
+    lanes: list[db.Lane],
+    unwritable: list[int],
+) -> _Started:
+    """Start jobs from these lanes, on the path that they need. Either all start or none."""
+    targets = [request.target(lane) for lane in lanes]
     try:
-        if due[0].any_keyed or unwritable or any(lane.limited for lane in due):
-            found, admission = _claim_chosen(
-                rows, limit, targets, unwritable, at_once=at_once
-            )
-            keyed, moved = admission.saw_keys, moved or admission.moved_lines
-        else:
-            found, keyed = db.claim(rows, limit, targets), False
+        # Only the path with limits can skip unwritable jobs.
+        if unwritable or any(lane.may_have_keys or lane.limited for lane in lanes):
+            return _start_with_limits(rows, request, targets, unwritable)
+        return _start_without_limits(rows, request, targets)
     except Error as error:
         if not db.is_refusal(error, transaction.get_connection(rows.db)):
             raise
-        if at_once is not None and any(lane.limited for lane in due):
-            limit = min(limit, at_once)
-        found, keyed = _around_refusals(rows, limit, targets, unwritable), False
-    if expired and not found and not keyed:
-        # An expired job without a planned check, as from a fixture, would stay due for ever.
+        return _start_one_by_one(rows, request, lanes, unwritable)
+
+
+# --- The path without limits
+
+
+def _start_without_limits(
+    rows: QuerySet[Job], request: ClaimRequest, targets: list[db.ClaimTarget]
+) -> _Started:
+    """Start the first due jobs of each target, until the request's limit is reached."""
+    is_one_statement = len(targets) == 1 and db.can_write_without_transaction(rows)
+    started: list[db.ClaimedRow] = []
+    with nullcontext() if is_one_statement else db.write_transaction(rows):
         for target in targets:
-            heads = _due(rows, target, unwritable).values_list("pk", "expires_at")
-            if ids := [pk for pk, at in heads[: expiry.ROWS] if at is not None]:
-                expiry.cancel_among(rows, ids)
-    if unwritable and not found:
-        # These are left alone, so they must not count as due.
-        waits = [wait for wait in waits if wait > 0]
-        waits += [0.0 for target in targets if _due(rows, target, unwritable).exists()]
-    claimed = _jobs(found, selection, token, worker, sent_at)
-    due_in = min(waits, default=None)
-    return Claim(claimed, due_in, solo_due, keyed, moved_lines=moved)
+            if remaining := request.limit - len(started):
+                started += db.start_due(rows, target, remaining)
+    return _Started(started)
 
 
-def _target(lane: db.Lane, token: UUID, worker: str) -> dict[str, Any]:
-    """Return a lane as the target of a claim: the parameters of its statements."""
-    return {
-        "queue": lane.queue,
-        "priority": lane.priority,
-        "suspect": int(lane.solo),
-        "limited": lane.limited,
-        **_written(token, worker, lane.queue),
-    }
+# --- The path with limits
 
 
-def _written(token: UUID, worker: str, queue: str) -> dict[str, Any]:
-    """Return the values that a claim writes into a row, by the names of its statements."""
-    return {"token": token.hex, "worker": worker, "lease": conf.lease(queue)}
-
-
-def _around_refusals(
+def _start_with_limits(
     rows: QuerySet[Job],
-    limit: int,
-    targets: list[dict[str, Any]],
-    unwritable: list[int],
-) -> list[db.ClaimedRow]:
-    """Take jobs one by one, without those that the database refuses to change."""
-    found: list[db.ClaimedRow] = []
-
-    def take(target: dict[str, Any], pk: int) -> bool:
-        some, _ = _claim_chosen(
-            rows, 1, [{**target, "id": pk, "even_if_not_due": False}]
-        )
-        found.extend(some)
-        return len(found) < limit
-
-    # All or none, so that a repeated claim knows which jobs it took.
-    with db.write_transaction(rows):
-        for target in targets:
-            if len(found) < limit:
-                ids = _due(rows, target, unwritable)[: limit + _REFUSALS]
-                db.around_refusals(rows, ids, partial(take, target))
-    return found
-
-
-def _due(
-    rows: QuerySet[Job], target: dict[str, Any], unwritable: list[int]
-) -> QuerySet[Job, int]:
-    """Return the ids of a lane's due jobs, in order."""
-    lane = {name: target[name] for name in ("suspect", "queue", "priority")}
-    lane |= (
-        {"blocked": Blocked.NO_BUT_LIMITED, "limits__isnull": False}
-        if target["limited"]
-        else {"blocked": Blocked.NO}
-    )
-    due = rows.filter(status=Status.PENDING, run_at__lte=db.DatabaseNow(), **lane)
-    due = db.but_for(due, unwritable) if unwritable else due
-    return due.order_by(*LANE_ORDER).values_list("pk", flat=True)
-
-
-def claim_job(
-    rows: QuerySet[Job], pk: int, token: UUID, worker: str
-) -> ClaimedJob | None:
-    """Take the job of this id for `worker` if it is pending, due or not, and return it.
-
-    A caller that names a job wants that one: it is taken from a paused queue too, and before
-    jobs of its concurrency key that have waited longer. Returns None if it is not pending, has
-    expired, waits for something other than a limit, exceeds a limit, or has its row locked by
-    another transaction. Raises the database's error if passing trouble does not pass within 5 s.
-    """
-    return db.retry_transient(rows.db, RERUN_FOR, _claim_job, rows, pk, token, worker)
-
-
-def _claim_job(
-    rows: QuerySet[Job], pk: int, token: UUID, worker: str
-) -> ClaimedJob | None:
-    sent_at = clock.now()
-    queue = rows.filter(pk=pk).values_list("queue", flat=True).first()
-    if queue is None:
-        return None
-    target = {"id": pk, "even_if_not_due": True, **_written(token, worker, queue)}
-    found, _ = _claim_chosen(rows, 1, [target], marking=False)
-    claimed = _jobs(found, QueueSelection(), token, worker, sent_at)
-    return claimed[0] if claimed else None
-
-
-def _claim_chosen(
-    rows: QuerySet[Job],
-    limit: int,
-    targets: list[dict[str, Any]],
-    unwritable: Iterable[int] = (),
+    request: ClaimRequest,
+    targets: list[db.ClaimTarget],
+    unwritable: Sequence[int] = (),
+    *,
     marking: bool = True,
-    at_once: int | None = None,
-) -> tuple[list[db.ClaimedRow], Admission]:
-    """Take jobs that no limit holds back; return them, and the admission that has decided."""
-    busy = set[int]() if any(target.get("limited") for target in targets) else None
+) -> _Started:
+    """Start the first due jobs that no limit holds back. For `marking`, see Admission."""
+    busy = set[int]() if any(target.is_limited for target in targets) else None
     while True:
         admission = Admission(rows, marking, busy)
-        admit = admission.admit
+        started: list[db.ClaimedRow] = []
         try:
-            found = db.claim_chosen(
-                rows,
-                limit,
-                admission.until_it_gives_way(targets),
-                admit,
-                unwritable=unwritable,
-                at_once=at_once,
-            )
+            with db.write_transaction(rows):
+                for target in targets:
+                    limit = request.max_limited if target.is_limited else request.limit
+                    started += _start_admitted(
+                        rows, target, limit - len(started), admission, unwritable
+                    )
+                    # Stop at `max_limited` too. Later jobs that were claimed ahead would take
+                    # every thread that becomes free, and the limited jobs would never start.
+                    if len(started) >= limit or admission.gives_way:
+                        break
+        # The first job with a new key or rate needs a row for it. Create that and try again.
         except MissingSlots as error:
             slots.make_rows(rows, error.keys)
         except lines.MissingLines as error:
             lines.make_lines(rows, error.limits)
         else:
             admission.wake_if_freed()
-            # After it has given way, it looks for jobs that need none of the busy limits.
-            if found or not admission.gives_way:
-                return found, admission
+            # After giving way to another claim, try jobs that need none of the busy limits.
+            if started or not admission.gives_way:
+                return _Started(started, admission.saw_keys, admission.moved_lines)
 
 
-def _jobs(
-    found: Iterable[db.ClaimedRow],
-    selection: QueueSelection,
-    token: UUID,
-    worker: str,
-    sent_at: float,
-) -> list[ClaimedJob]:
-    """Return the jobs of these rows, sorted as they are to be run."""
-    claimed = []
-    of_queues: dict[str, tuple[int | None, float, float]] = {}
-    for row in found:
-        if row.queue not in of_queues:
-            lease, buffer = conf.lease(row.queue), conf.safety_buffer(row.queue)
-            of_queues[row.queue] = selection.rank(row.queue), lease, buffer
-        rank, lease, buffer = of_queues[row.queue]
-        values: tuple[Any, ...] = (*row[_FIRST:], worker, token, lease, buffer, sent_at)
-        job = ClaimedJob(*values)
-        job.timeout = row.timeout
-        job.due_at, job.trace_context = row.run_at, row.trace_context
-        job.nonce, job.created_at = row.nonce, row.created_at
-        if row.unblocked_at is not None:
-            job.due_at = max(row.run_at, row.unblocked_at)
-        if row.expires_in is not None:
-            job.start_by = sent_at + row.expires_in
-        if row.limits is not None:
-            job.limits = read_json(row.limits)
-        # Limited jobs first: they were claimed for places that are free now.
-        claimed.append((row.limits is None, rank, row.sort_key, job))
-    claimed.sort(key=itemgetter(0, 1, 2))
-    return [job for *_, job in claimed]
+def _start_admitted(
+    rows: QuerySet[Job],
+    target: db.ClaimTarget,
+    limit: int,
+    admission: Admission,
+    unwritable: Sequence[int],
+) -> list[db.ClaimedRow]:
+    """Lock jobs of one target, and start up to `limit` of those that the admission allows."""
+    started: list[db.ClaimedRow] = []
+    read_size = limit
+    for _ in range(_MAX_READS):
+        if len(started) >= limit:
+            break
+        locked = db.lock_due(rows, target, read_size, unwritable)
+        admitted, read_again = admission.admit(locked, limit - len(started))
+        db.start_locked(rows, target, admitted)
+        started += admitted
+        if not read_again:
+            break
+        read_size = min(max(4 * read_size, _MIN_REREAD_ROWS), _MAX_REREAD_ROWS)
+    return started
 
 
-def _end_overdue(rows: QuerySet[Job], selection: QueueSelection) -> bool:
-    """Release jobs whose lease is past, and cancel expired ones; return whether more have expired.
+# --- Jobs that are due but can't start
 
-    One statement if there is nothing to do.
+
+def _start_one_by_one(
+    rows: QuerySet[Job],
+    request: ClaimRequest,
+    lanes: list[db.Lane],
+    unwritable: list[int],
+) -> _Started:
+    """Start jobs singly, to skip rows that the database refuses to change, as a trigger may."""
+    has_limited = any(lane.limited for lane in lanes)
+    limit = request.max_limited if has_limited else request.limit
+    single = replace(request, limit=1, at_once=None)
+    started: list[db.ClaimedRow] = []
+
+    def start_job(lane: db.Lane, pk: int) -> bool:
+        target = replace(request.target(lane), job_id=pk)
+        started.extend(_start_with_limits(rows, single, [target]).rows)
+        return len(started) < limit
+
+    # Use one transaction, so that a claim that fails and is retried has started nothing.
+    with db.write_transaction(rows):
+        for lane in lanes:
+            if len(started) < limit:
+                ids = _due_jobs(rows, lane, unwritable).values_list("pk", flat=True)
+                db.around_refusals(
+                    rows, ids[: limit + _MAX_REFUSALS], partial(start_job, lane)
+                )
+    return _Started(started)
+
+
+def _cancel_expired_heads(
+    rows: QuerySet[Job], lanes: list[db.Lane], unwritable: list[int]
+) -> None:
+    """Cancel the expired jobs at the head of these lanes.
+
+    end_overdue() misses a job without an expiry check, such as one loaded from a fixture. Its lane
+    would stay due forever.
     """
-    if selection.accepts_all:
-        chosen = ~Q(queue__in=selection.exclude) if selection.exclude else Q()
+    for lane in lanes:
+        heads = _due_jobs(rows, lane, unwritable).values_list("pk", "expires_at")
+        if ids := [pk for pk, at in heads[: expiry.ROWS] if at is not None]:
+            expiry.cancel_among(rows, ids)
+
+
+def _due_jobs(
+    rows: QuerySet[Job], lane: db.Lane, unwritable: list[int]
+) -> QuerySet[Job]:
+    """Return the due jobs of a lane in claim order, including those that have expired."""
+    due = rows.filter(
+        status=Status.PENDING,
+        suspect=int(lane.solo),
+        queue=lane.queue,
+        priority=lane.priority,
+        run_at__lte=db.DatabaseNow(),
+    )
+    if lane.limited:
+        due = due.filter(blocked=Blocked.NO_BUT_LIMITED, limits__isnull=False)
     else:
-        chosen = Q(queue__in=selection.named)
-    past = rows.filter(status=Status.RUNNING, processing_until__lte=db.DatabaseNow())
-    lost = past.filter(db.without_index(chosen, using=rows.db))
-    lost = lost.order_by("processing_until", "id")
-    any_lost, any_due = db.which_have_rows(lost, expiry.due_checks(rows))
-    if any_lost:
-        parts = db.apart_if_refused(lost, partial(_recover, rows), _RECOVERED)
-        slots.wake_waiting(rows, sum(parts, Counter()))
-    return any_due and expiry.sweep(rows)
+        due = due.filter(blocked=Blocked.NO)
+    if unwritable:
+        due = db.but_for(due, unwritable)
+    return due.order_by(*LANE_ORDER)
 
 
-def _recover(rows: QuerySet[Job], lost: QuerySet[Job]) -> Counter[str]:
-    """Release these jobs in the transaction at hand; return how many slots became free by key."""
-    freed: Counter[str] = Counter()
-    for row in db.lock_available(rows_to_release(lost), through="leasequeue_lease"):
-        freed.update(concurrency_keys(row))
-        how = "its lease ended without a renewal"
-        changes = release_columns(row, how, solo=bool(row.suspect))
-        same = db.with_ids(rows, [row.pk], processing_token=row.processing_token)
-        if same.update(**changes):
-            is_cancelled = changes["status"] is Status.CANCELLED
-            change = "cancelled" if is_cancelled else "recovered"
-            log_changes(rows.db, **{change: [row.pk]})
-    return freed
+# --- Other ways to get claimed jobs
+
+
+def find_claimed(rows: QuerySet[Job], request: ClaimRequest, sent_at: float) -> Claim:
+    """Return the jobs of a claim whose reply was lost, if their leases last. Start no others.
+
+    `sent_at`: when that claim was first sent, by `clock.now()`.
+    """
+    claimed = db.retry_transient(
+        rows.db, RETRY_SECONDS, db.claimed_rows, rows, request.token
+    )
+    jobs = _build_jobs(claimed, request, sent_at)
+    return Claim([job for job in jobs if job.is_held], due_in=0.0)
+
+
+def claim_job(
+    rows: QuerySet[Job], pk: int, token: UUID, worker: str
+) -> ClaimedJob | None:
+    """Start the job with this id if it is pending, due or not, and return it.
+
+    The job is taken even from a paused queue, and ahead of jobs with the same concurrency key that
+    have waited longer. Returns None if it is not pending, has expired, waits for other jobs,
+    exceeds a limit, or is locked by another transaction. Raises errors as claim() does.
+    """
+    request = ClaimRequest(
+        selection=QueueSelection(), limit=1, token=token, worker=worker
+    )
+    return db.retry_transient(rows.db, RETRY_SECONDS, _claim_job, rows, request, pk)
+
+
+def _claim_job(
+    rows: QuerySet[Job], request: ClaimRequest, pk: int
+) -> ClaimedJob | None:
+    sent_at = clock.now()
+    queue = rows.filter(pk=pk).values_list("queue", flat=True).first()
+    if queue is None:
+        return None
+    target = db.ClaimTarget(
+        token=request.token,
+        worker=request.worker,
+        lease_seconds=conf.lease(queue),
+        job_id=pk,
+        even_if_not_due=True,
+    )
+    started = _start_with_limits(rows, request, [target], marking=False)
+    jobs = _build_jobs(started.rows, request, sent_at)
+    return jobs[0] if jobs else None
+
+
+def _build_jobs(
+    claimed: list[db.ClaimedRow], request: ClaimRequest, sent_at: float
+) -> list[ClaimedJob]:
+    """Return the jobs of these rows, in the order in which they are to run."""
+    queues = {row.queue for row in claimed}
+    ranks = {queue: request.selection.rank(queue) for queue in queues}
+    leases = {queue: conf.lease(queue) for queue in queues}
+    buffers = {queue: conf.safety_buffer(queue) for queue in queues}
+    # Limited jobs come first, since they were claimed for threads that are free now.
+    ordered = sorted(
+        claimed, key=lambda row: (row.limits is None, ranks[row.queue], row.sort_key)
+    )
+    return [
+        ClaimedJob.from_row(
+            row,
+            worker=request.worker,
+            token=request.token,
+            lease=leases[row.queue],
+            buffer=buffers[row.queue],
+            sent_at=sent_at,
+        )
+        for row in ordered
+    ]

@@ -33,7 +33,7 @@ _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001
 
 @dataclass(slots=True, eq=False)
 class ClaimedJob:
-    """A job as its claim returned it: the first fields are those of a db.ClaimedRow.
+    """A job as its claim returned it.
 
     Durations are seconds. Times that are floats are readings of `clock.now()`, which only mean
     something on this machine until it restarts.
@@ -76,17 +76,61 @@ class ClaimedJob:
     # The run's latest progress, a JSON text, until it is stored.
     unstored_progress: str | None = None
     # The column `limits`: None unless it has a rate or several concurrency keys.
-    limits: Any = None
+    limits: object = None
     # The later of `run_at` and `unblocked_at`, and `trace_context`, as the driver returned them.
-    due_at: float | str | datetime | None = None
+    due_at: db.RawTime | None = None
     trace_context: str | None = None
     # These tell the job from another with its id: see `identity`. `created_at` is in the same form
     # as `due_at`, and a claim reads it only if `nonce` is None.
     nonce: int | None = None
-    created_at: float | str | datetime | None = None
+    created_at: db.RawTime | None = None
     # When its run began, and how long it took; None until then.
     began_at: float | None = None
     seconds: float | None = None
+
+    @classmethod
+    def from_row(
+        cls,
+        row: db.ClaimedRow,
+        *,
+        worker: str,
+        token: UUID,
+        lease: float,
+        buffer: float,
+        sent_at: float,
+    ) -> ClaimedJob:
+        """Build the job from a row of a claim that was sent at `sent_at`."""
+        return cls(
+            id=row.id,
+            queue=row.queue,
+            task=row.task,
+            args=row.args,
+            kwargs=row.kwargs,
+            meta=row.meta,
+            errors_text=row.errors_text,
+            attempts=row.attempts,
+            max_attempts=row.max_attempts,
+            recoveries=row.recoveries,
+            lost_alone=row.lost_alone,
+            round=row.round,
+            concurrency_key=row.concurrency_key,
+            claims=row.claims,
+            claimed_at=row.claimed_at,
+            worker=worker,
+            token=token,
+            lease=lease,
+            buffer=buffer,
+            renewed_at=sent_at,
+            timeout=row.timeout,
+            start_by=None if row.expires_in is None else sent_at + row.expires_in,
+            limits=None if row.limits is None else read_json(row.limits),
+            due_at=row.run_at
+            if row.unblocked_at is None
+            else max(row.run_at, row.unblocked_at),
+            trace_context=row.trace_context,
+            nonce=row.nonce,
+            created_at=row.created_at,
+        )
 
     @property
     def errors(self) -> list[dict[str, Any]]:
@@ -153,7 +197,7 @@ class ClaimedJob:
         return (self.claimed_at + timedelta(seconds=elapsed)).astimezone(UTC)
 
 
-def _timestamp(at: float | str | datetime | None) -> float | None:
+def _timestamp(at: db.RawTime | None) -> float | None:
     """Return a time that a claim has read as a Unix timestamp; None if it is not a time."""
     if isinstance(at, str):
         try:

@@ -12,7 +12,7 @@ from django.db import connection, transaction
 
 from django_leasequeue import db
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import claim as claim_module
+from django_leasequeue.jobs import recovery
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Status
@@ -69,7 +69,7 @@ class Watched:
 
 def recovers_at_once(count, monkeypatch):
     """Let a look for leases that are past take so many."""
-    monkeypatch.setattr(claim_module, "_RECOVERED", count)
+    monkeypatch.setattr(recovery, "_MAX_RECOVERED", count)
 
 
 def under_way(trait):

@@ -493,7 +493,7 @@ def test_a_job_with_a_key_is_never_taken_without_a_look_at_its_slots(monkeypatch
         db,
         "lanes_and_lines",
         lambda *given: (
-            [lane._replace(any_keyed=False) for lane in usual(*given)],
+            [lane._replace(may_have_keys=False) for lane in usual(*given)],
             None,
         ),
     )

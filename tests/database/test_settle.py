@@ -8,8 +8,7 @@ import pytest
 from django.db import DatabaseError, connection
 
 from django_leasequeue import db
-from django_leasequeue.db import DatabaseNow
-from django_leasequeue.db import statements as job_statements
+from django_leasequeue.db import DatabaseNow, settles
 from django_leasequeue.jobs import settle as settle_module
 from django_leasequeue.jobs.settle import SettleResult, Verdict
 from django_leasequeue.models import Job
@@ -245,7 +244,7 @@ def test_results_that_differ_go_in_one_update():
 
 def test_results_that_are_too_much_for_one_value(monkeypatch):
     """PostgreSQL would refuse them as one JSON object."""
-    monkeypatch.setattr(job_statements, "MOST_TEXT", 5)
+    monkeypatch.setattr(settles, "MAX_RESULTS_LENGTH", 5)
     texts = ['"one"', '"two"', '"three"']
     JobFactory.create_batch(len(texts))
     jobs = claim()

@@ -8,8 +8,7 @@ from unittest import mock
 from django.db import DatabaseError, OperationalError, connections
 
 from django_leasequeue import db, task
-from django_leasequeue.db import DatabaseNow, errors
-from django_leasequeue.db import statements as job_statements
+from django_leasequeue.db import DatabaseNow, claims, errors
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.models import Job
@@ -58,7 +57,7 @@ def claim_under_way():
     wherever one statement would do for a single lane.
     """
     JobFactory(priority=-100)
-    with paused(job_statements, "_claimed", after=True) as pause:
+    with paused(claims, "_fetch_claimed", after=True) as pause:
         yield pause
 
 

@@ -43,3 +43,9 @@ def custom_fields(job: Job) -> None:
     assert_type(job.finished_at, datetime | None)
     assert_type(job.processing_token, UUID | None)
     assert_type(job.args, Any)
+
+
+def claims(rows: QuerySet[Job], target: db.ClaimTarget) -> None:
+    [row] = db.start_due(rows, target, 1)
+    print(row.prioritty)  # type: ignore[attr-defined]
+    assert_type(row.concurrency_key, str | None)

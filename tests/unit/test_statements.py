@@ -1,40 +1,60 @@
-"""The hot statements, one text for each kind of database."""
+"""The SQL that every job needs, for each database."""
 
 import re
-from dataclasses import fields
+from types import SimpleNamespace
 
 import pytest
+from django.db import connection
 
 from django_leasequeue.db import ClaimedRow, mysql, postgresql, sqlite
-from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.db.claims import LaneRow
 
-# By the name that a ClaimedJob has for it.
+VENDORS = [
+    (postgresql, postgresql.PostgreSQLStatements),
+    (mysql, mysql.MySQLStatements),
+    (sqlite, sqlite.SQLiteStatements),
+]
+# The fields of ClaimedRow whose column has another name.
 COLUMNS = {"errors_text": "errors", "claimed_at": "last_attempted_at"}
 RETURNED = re.compile(r"(?:RETURNING|SELECT)\s+(priority,.*?)(?:\sFROM\s|$)", re.DOTALL)
 
 
-@pytest.mark.parametrize("texts", [postgresql, mysql, sqlite])
-def test_each_claim_returns_what_a_claimed_job_has(texts):
-    """A column that is new to a job can't be forgotten in one of them."""
-    names = ClaimedRow._fields
-    first = names.index("id")
-    of_job = [field.name for field in fields(ClaimedJob)]
-    assert list(names[first:]) == of_job[: len(names) - first]
+def build(statements_class):
+    features = SimpleNamespace(has_select_for_update_skip_locked=True)
+    return statements_class(
+        SimpleNamespace(ops=connection.ops, features=features), "jobs"
+    )
 
-    wanted = [COLUMNS.get(name, name) for name in names]
-    found = {}
-    for name, text in vars(texts).items():
-        if name.isupper() and (match := RETURNED.search(str(text))):
-            listed = re.sub(r"DATE_PART\('epoch', (\w+)\)", r"\1", match[1])
-            listed = listed.replace(texts._EXPIRES_IN, "expires_in")
-            listed = listed.replace("::text", "")
-            listed = re.sub(r"CASE WHEN nonce IS NULL THEN (\w+) END", r"\1", listed)
-            found[name] = [column.strip() for column in listed.split(",")]
-    in_one = {"CLAIMED"} if texts is mysql else {"CLAIM", "CLAIMED"}
-    assert found.keys() == {*in_one, "LOCK_DUE", "LOCK_DUE_LIMITED", "LOCK_ONE"}
-    for name, columns in found.items():
-        if name in in_one:
-            assert columns == wanted, name
-        else:  # read before it is started, so these two are foreseen
-            assert columns[: len(wanted) - 2] == wanted[:-2], name
-            assert columns[len(wanted) - 2] == "claims + 1", name
+
+def returned_columns(module, sql):
+    listed = re.sub(r"DATE_PART\('epoch', (\w+)\)", r"\1", RETURNED.search(sql)[1])
+    listed = listed.replace(module._EXPIRES_IN, "expires_in").replace("::text", "")
+    listed = re.sub(r"CASE WHEN nonce IS NULL THEN (\w+) END", r"\1", listed)
+    return [column.strip() for column in listed.split(",")]
+
+
+@pytest.mark.parametrize(("module", "statements_class"), VENDORS)
+def test_claims_select_the_fields_of_claimed_row(module, statements_class):
+    statements = build(statements_class)
+    expected = [COLUMNS.get(name, name) for name in ClaimedRow._fields]
+    assert returned_columns(module, statements.claimed()) == expected
+    if module is not mysql:
+        assert returned_columns(module, statements.start_due()) == expected
+    # These read a row before it is started, so they compute the last two columns.
+    for sql in (
+        statements.lock_due(False),
+        statements.lock_due(True),
+        statements.lock_one(),
+    ):
+        columns = returned_columns(module, sql)
+        assert columns[: len(expected) - 1] == [*expected[:-2], "claims + 1"]
+
+
+@pytest.mark.parametrize("statements_class", [cls for _, cls in VENDORS])
+def test_lanes_select_the_fields_of_lane_row(statements_class):
+    statements = build(statements_class)
+    lane_columns = r"SELECT " + r"\b.*".join(LaneRow._fields)
+    assert re.search(lane_columns, statements.lanes(False, False), re.DOTALL)
+    # The summary has columns of its own, and leaves those of a lane empty.
+    summary_columns = r"SELECT( NULL,){6}\s+\(SELECT .*AS min_blocked,.*AS line_due_in"
+    assert re.search(summary_columns, statements.limits_summary(), re.DOTALL)
