@@ -45,7 +45,7 @@ def find_holder(
                 value = step(value, column, connection)
         values[name] = value
     job = loaded(rows, values)
-    job.in_window, job.has_expired = bool(row[-2]), bool(row[-1])
+    vars(job).update(in_window=bool(row[-2]), has_expired=bool(row[-1]))
     return job
 
 

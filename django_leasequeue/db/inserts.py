@@ -10,9 +10,11 @@ import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from django.db import models, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.utils import CursorWrapper
 from django.db.models import DEFERRED, Model, QuerySet, Value
 from django.db.models.base import ModelState
 from django.db.models.signals import post_init, pre_init
@@ -36,6 +38,7 @@ _AS_IT_IS = {str: models.CharField, int: models.IntegerField}
 _SIMPLE = re.compile(r"[\w\[\]{}.:-]*", re.ASCII)
 # A piece of SQL and its parameters.
 _Sql = tuple[str, list[Any]]
+Row = TypeVar("Row", bound=Model)
 
 
 class Shape(NamedTuple):
@@ -129,7 +132,7 @@ def insert_columns(
     return ids if len(ids) == total else None
 
 
-def _can_return_ids(connection: Any, count: int) -> bool:
+def _can_return_ids(connection: BaseDatabaseWrapper, count: int) -> bool:
     features = connection.features
     return (
         features.can_return_columns_from_insert
@@ -154,7 +157,7 @@ class _Column:
             hasattr(kind, "resolve_expression") for kind in set(map(type, some))
         )
 
-    def shared(self, connection: Any) -> _Sql:
+    def shared(self, connection: BaseDatabaseWrapper) -> _Sql:
         """Return the one value of all rows."""
         value = self.values[0]
         if not self.computed:
@@ -163,13 +166,15 @@ class _Column:
                 return simple, []
         return parameter(connection, self.field, value, self.is_text)
 
-    def stored(self, connection: Any) -> list[Any]:
+    def stored(self, connection: BaseDatabaseWrapper) -> list[Any]:
         """Return what is stored in each row."""
         if self.is_text:
             return self.values
         return [stored(connection, self.field, value) for value in self.values]
 
-    def cells(self, connection: Any) -> tuple[list[str], list[list[Any]]]:
+    def cells(
+        self, connection: BaseDatabaseWrapper
+    ) -> tuple[list[str], list[list[Any]]]:
         """Return the SQL of each row's value, and the parameters of each."""
         count = len(self.values)
         if self.same:
@@ -182,7 +187,7 @@ class _Column:
 
 
 def _statements(
-    connection: Any, common: Shape, columns: list[_Column]
+    connection: BaseDatabaseWrapper, common: Shape, columns: list[_Column]
 ) -> Iterator[tuple[str, list[Any], int]]:
     """Yield statements, their parameters and how many rows each inserts.
 
@@ -212,7 +217,7 @@ def _statements(
 
 
 def _arrays(
-    connection: Any, columns: list[_Column]
+    connection: BaseDatabaseWrapper, columns: list[_Column]
 ) -> tuple[str, list[str], list[Any]]:
     arrays: list[str] = []
     params: list[Any] = []
@@ -230,19 +235,21 @@ def _arrays(
     return f"UNNEST({', '.join(arrays)}) AS given({aliases})", names, params
 
 
-def _json(connection: Any, columns: list[_Column]) -> tuple[str, list[str], list[Any]]:
+def _json(
+    connection: BaseDatabaseWrapper, columns: list[_Column]
+) -> tuple[str, list[str], list[Any]]:
     in_rows = zip(*(column.stored(connection) for column in columns), strict=True)
     names = [f"JSON_EXTRACT(value, '$[{number}]')" for number in range(len(columns))]
     return "JSON_EACH(%s)", names, [json.dumps(list(in_rows))]
 
 
-def _suits_json_table(connection: Any, columns: list[_Column]) -> bool:
+def _suits_json_table(connection: BaseDatabaseWrapper, columns: list[_Column]) -> bool:
     """Whether these are many short JSON texts, and MySQL takes them without holding up others.
 
     It parses rows of values slowly. But its INSERT ... SELECT leaves gaps between ids, and blocks
     all other inserts unless innodb_autoinc_lock_mode is 2: MySQL's default, not MariaDB's.
     """
-    if connection.mysql_is_mariadb or len(columns[0].values) < _MANY_ROWS:
+    if connection.display_name == "MariaDB" or len(columns[0].values) < _MANY_ROWS:
         return False
     if not is_read_committed(connection):
         # The binary log may then hold the statement instead of its rows. A replica would number
@@ -257,7 +264,7 @@ def _suits_json_table(connection: Any, columns: list[_Column]) -> bool:
 
 
 def _json_table(
-    connection: Any, columns: list[_Column]
+    connection: BaseDatabaseWrapper, columns: list[_Column]
 ) -> tuple[str, list[str], list[Any]]:
     in_rows = zip(*(column.values for column in columns), strict=True)
     names = [f"c{number}" for number in range(len(columns))]
@@ -272,11 +279,11 @@ def _json_table(
 # By vendor: the function that makes a table of the columns that differ. It returns the table's
 # SQL, the names of its columns, and its parameters. Rows come from it, and get their ids, in the
 # order of the values.
-_TABLES: dict[str, Callable[..., Any]] = {"postgresql": _arrays, "sqlite": _json}
+_TABLES = {"postgresql": _arrays, "sqlite": _json}
 
 
 def _of_values(
-    connection: Any, common: Shape, columns: list[_Column]
+    connection: BaseDatabaseWrapper, common: Shape, columns: list[_Column]
 ) -> Iterator[tuple[str, list[Any], int]]:
     cells = [column.cells(connection) for column in columns]
     in_rows = zip(*(sql for sql, _ in cells), strict=True)
@@ -291,7 +298,7 @@ def _of_values(
         yield f"{common.start} VALUES {', '.join(some)}", params, len(some)
 
 
-def _most_parameters(connection: Any) -> int:
+def _most_parameters(connection: BaseDatabaseWrapper) -> int:
     if connection.vendor in _PARAMETERS:
         return _PARAMETERS[connection.vendor]
     import sqlite3  # a Python without it has another database
@@ -302,7 +309,9 @@ def _most_parameters(connection: Any) -> int:
 _shapes: dict[tuple[Any, ...], Shape] = {}
 
 
-def shape(connection: Any, model: type[models.Model], names: tuple[str, ...]) -> Shape:
+def shape(
+    connection: BaseDatabaseWrapper, model: type[models.Model], names: tuple[str, ...]
+) -> Shape:
     """Return the parts of an INSERT that gives the fields of these names, in any order."""
     key = (model, connection.vendor, names)
     if key not in _shapes:
@@ -316,15 +325,17 @@ def shape(connection: Any, model: type[models.Model], names: tuple[str, ...]) ->
                 if default is None:
                     fields.append(field)
                 else:
-                    rest[quote(field.column)] = default
-        columns = ", ".join([*(quote(field.column) for field in fields), *rest])
+                    rest[quote(str(field.column))] = default
+        columns = ", ".join([*(quote(str(field.column)) for field in fields), *rest])
         start = f"INSERT INTO {quote(model._meta.db_table)} ({columns})"
         defaults = "".join(f", {default}" for default in rest.values())
         _shapes[key] = Shape(tuple(fields), start, defaults)
     return _shapes[key]
 
 
-def stored(connection: Any, field: "models.Field[Any, Any]", value: Any) -> Any:
+def stored(
+    connection: BaseDatabaseWrapper, field: "models.Field[Any, Any]", value: Any
+) -> Any:
     """Return a value as the parameter that stores it."""
     # What the field would return as it is, after a while.
     if value is None or isinstance(field, _AS_IT_IS.get(type(value), ())):
@@ -333,7 +344,10 @@ def stored(connection: Any, field: "models.Field[Any, Any]", value: Any) -> Any:
 
 
 def parameter(
-    connection: Any, field: Any, value: Any, is_text: bool = False
+    connection: BaseDatabaseWrapper,
+    field: "models.Field[Any, Any]",
+    value: Any,
+    is_text: bool = False,
 ) -> tuple[str, list[Any]]:
     """Return the SQL of a value and its parameters."""
     if is_text or isinstance(field, _AS_IT_IS.get(type(value), ())):
@@ -343,7 +357,12 @@ def parameter(
     return "%s", [stored(connection, field, value)]
 
 
-def word(connection: Any, field: Any, value: Any, is_text: bool = False) -> str | None:
+def word(
+    connection: BaseDatabaseWrapper,
+    field: "models.Field[Any, Any]",
+    value: Any,
+    is_text: bool = False,
+) -> str | None:
     """Return a value as a word of SQL; None if it is not so simple."""
     if value == [] or value == {}:
         return f"'{value}'"  # in whatever type the database keeps JSON
@@ -360,12 +379,12 @@ def word(connection: Any, field: Any, value: Any, is_text: bool = False) -> str 
     return None
 
 
-def returning(connection: Any, model: type[models.Model]) -> str:
+def returning(connection: BaseDatabaseWrapper, model: type[models.Model]) -> str:
     """Return the clause by which an INSERT returns the ids."""
-    return f" RETURNING {connection.ops.quote_name(model._meta.pk.column)}"
+    return f" RETURNING {connection.ops.quote_name(get_column(model, 'pk'))}"
 
 
-def told_ids(cursor: Any, count: int) -> list[int]:
+def told_ids(cursor: CursorWrapper, count: int) -> list[int]:
     """Return the ids that an INSERT of so many rows told by its RETURNING.
 
     The last ones, if there are more: a MariaDB of a Galera cluster runs a statement again by
@@ -458,7 +477,7 @@ def update_in_order(
 # --- Model instances of rows whose values are known
 
 
-def inserted(rows: QuerySet[Model], values: dict[str, Any]) -> Any:
+def inserted(rows: QuerySet[Row], values: dict[str, Any]) -> Row:
     """Return the instance of a row that was inserted with these values by attribute.
 
     Fields that are not among them are at their defaults. A time that is an expression is deferred:
@@ -468,13 +487,13 @@ def inserted(rows: QuerySet[Model], values: dict[str, Any]) -> Any:
 
 
 def inserted_alike(
-    rows: QuerySet[Model], shared: dict[str, Any], own: dict[str, list[Any]]
-) -> list[Any]:
+    rows: QuerySet[Row], shared: dict[str, Any], own: dict[str, list[Any]]
+) -> list[Row]:
     """Do as inserted() for many rows.
 
     `shared`: values that all rows have. `own`: by attribute, the value of each row.
     """
-    model: Any = rows.model
+    model = rows.model
     [count] = set(map(len, own.values()))
     # A dict from which nothing was deleted is copied at once, not entry by entry.
     known = dict(_attributes(model, shared).items())
@@ -517,7 +536,7 @@ def _defaults(
     return defaults, fresh, times
 
 
-def loaded(rows: QuerySet[Model], values: dict[str, Any]) -> Any:
+def loaded(rows: QuerySet[Row], values: dict[str, Any]) -> Row:
     """Return the model instance of a row, as from_db() would, without the slow constructor.
 
     `values`: by attribute; becomes the instance's own dict. What is not among them is deferred.
@@ -525,7 +544,7 @@ def loaded(rows: QuerySet[Model], values: dict[str, Any]) -> Any:
     return _all_loaded(rows, [values])[0]
 
 
-def _all_loaded(rows: QuerySet[Model], each: list[dict[str, Any]]) -> list[Any]:
+def _all_loaded(rows: QuerySet[Row], each: list[dict[str, Any]]) -> list[Row]:
     model: Any = rows.model
     alias = rows.db
     if _has_init_receivers(model):

@@ -217,11 +217,10 @@ def _may_expire_while_claimed(holder: Job) -> bool:
 
 def _later_expiry(prepared: PreparedJob) -> Greatest | None:
     """Return the later of the row's expiry and that of the dispatch; None is never."""
-    new, field = prepared.expires_at, UTCDateTimeField()
-    if new is None:
+    expires_at, field = prepared.expires_at, UTCDateTimeField()
+    if expires_at is None:
         return None
-    if isinstance(new, datetime):
-        new = Value(new, field)
+    new = Value(expires_at, field) if isinstance(expires_at, datetime) else expires_at
     return Greatest("expires_at", new, output_field=field)
 
 

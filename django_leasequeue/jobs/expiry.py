@@ -46,13 +46,13 @@ _EXPIRED = {
 }
 
 
-def refuse_if_due_too_late(using: str, wanted: list[PreparedJob]) -> None:
+def refuse_if_due_too_late(using: str, batch: list[PreparedJob]) -> None:
     """Raise ValueError if a job would expire before its `run_at` or the end of its delay.
 
     For an instant beside a duration, which only the database's clock can compare.
     """
     now = None
-    for one in wanted:
+    for one in batch:
         if isinstance(one.expires, timedelta) and one.run_at is not None:
             now = now or db.database_now(using)
             if one.expires <= one.run_at - now:
@@ -71,16 +71,16 @@ def refuse_if_due_too_late(using: str, wanted: list[PreparedJob]) -> None:
 
 
 def refuse_if_holder_is_due_too_late(
-    using: str, holder: Job, wanted: PreparedJob
+    using: str, holder: Job, prepared: PreparedJob
 ) -> None:
     """Raise ValueError if a replace would make a delayed holder expire before it is due."""
-    if wanted.expires is None or holder.started_at is not None:
+    if prepared.expires is None or holder.started_at is not None:
         return
     now = db.database_now(using)
     at = (
-        now + wanted.expires
-        if isinstance(wanted.expires, timedelta)
-        else wanted.expires
+        now + prepared.expires
+        if isinstance(prepared.expires, timedelta)
+        else prepared.expires
     )
     if holder.run_at > now and holder.run_at >= at:
         raise ValueError(

@@ -44,12 +44,12 @@ def flush(seconds: float) -> None:
         thread.join(seconds)
 
 
-def dispatch(wanted: list[PreparedJob], store: Callable[[], list[Any]]) -> list[Any]:
+def dispatch(batch: list[PreparedJob], store: Callable[[], list[Any]]) -> list[Any]:
     """Call `store()` in a span, whose context each of the jobs gets into its row."""
-    queue = _common(wanted, "queue")
-    attributes = _attributes("send", queue, _common(wanted, "task"))
-    if len(wanted) > 1:
-        attributes["messaging.batch.message_count"] = len(wanted)
+    queue = _common(batch, "queue")
+    attributes = _attributes("send", queue, _common(batch, "task"))
+    if len(batch) > 1:
+        attributes["messaging.batch.message_count"] = len(batch)
     with _send_span(f"send {queue}" if queue else "send", attributes) as span:
         headers: dict[str, str] = {}
         with _errors_logged():
@@ -57,7 +57,7 @@ def dispatch(wanted: list[PreparedJob], store: Callable[[], list[Any]]) -> list[
         if headers:
             stored = {"headers": headers, "sent_at": time.time_ns() / 1e9}
             size = len(json.dumps(stored))
-            for one in wanted:
+            for one in batch:
                 one.trace_context = stored
                 one.size += size
         try:
@@ -200,9 +200,9 @@ def _attributes(operation: str, queue: str | None, task: str | None) -> dict[str
     return {name: value for name, value in attributes.items() if value is not None}
 
 
-def _common(wanted: list[PreparedJob], column: str) -> str | None:
+def _common(batch: list[PreparedJob], column: str) -> str | None:
     """Return the value that all these jobs have in a column; None if they differ."""
-    values = {one.values[column] for one in wanted}
+    values = {one.values[column] for one in batch}
     return values.pop() if len(values) == 1 else None
 
 

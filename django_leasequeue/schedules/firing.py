@@ -266,7 +266,7 @@ def _make_batch(
         for one in db.lock_available(read(chosen.order_by("pk"))):
             try:
                 ticks, last, _ = _passed_ticks(one)
-                wanted = (
+                prepared = (
                     prepared_job(one, one.args, one.kwargs, last, {}) if ticks else None
                 )
             except Error:
@@ -277,29 +277,29 @@ def _make_batch(
             if last is None:
                 result.done[one.pk] = TickResult(one, [], "")
                 changes[one.pk] = {"next_tick": next_tick(one, one.read_at)}
-            elif wanted is None:
+            elif prepared is None:
                 record(one, last, None, _MISSED)
-            elif len(ticks) > 1 or wanted.key in planned:
+            elif len(ticks) > 1 or prepared.key in planned:
                 result.left.append(one.pk)
             else:
-                planned[wanted.key or one.pk] = (one, last, wanted)
+                planned[prepared.key or one.pk] = (one, last, prepared)
         for key in _lock_holders(jobs, [plan[-1] for plan in planned.values()]):
             result.left.append(planned.pop(key)[0].pk)
         stored = dispatch.dispatch_many(jobs, [plan[-1] for plan in planned.values()])
-        for (one, tick, wanted), answer in zip(planned.values(), stored, strict=True):
-            record(one, tick, *_job_and_reason(wanted, *answer))
+        for (one, tick, prepared), answer in zip(planned.values(), stored, strict=True):
+            record(one, tick, *_job_and_reason(prepared, *answer))
         db.update_each(rows, changes)
     return result
 
 
-def _lock_holders(jobs: QuerySet[Job], wanted: list[PreparedJob]) -> list[DedupKey]:
+def _lock_holders(jobs: QuerySet[Job], batch: list[PreparedJob]) -> list[DedupKey]:
     """Lock the holders that these dispatches need; return the dedup ids of those that are busy.
 
     A batch must not wait for one job, since no other worker can take its schedules meanwhile.
     """
     if not db.has_row_locks(jobs):
         return []
-    by_key = duplicates.group_by_key(wanted)
+    by_key = duplicates.group_by_key(batch)
     needed = {
         holder.pk: key
         for key, holder in duplicates.find_holders(jobs, by_key).items()
@@ -347,15 +347,15 @@ def _run_now(
         # Schedules are locked before jobs, as by a tick, so that the two can't deadlock.
         locked = db.lock_rows(db.with_ids(rows, ids))
         for schedule in sorted(locked, key=lambda one: one.name):
-            wanted = prepared_job(
+            prepared = prepared_job(
                 schedule,
                 schedule.args if args is None else args,
                 schedule.kwargs if kwargs is None else kwargs,
                 None,
                 meta,
             )
-            wanted.dispatched_by = wanted.dispatched_by or known or None
-            job, outcome = dispatch.dispatch(jobs, wanted)
+            prepared.dispatched_by = prepared.dispatched_by or known or None
+            job, outcome = dispatch.dispatch(jobs, prepared)
             done.append((job, outcome))
             if outcome is DispatchOutcome.ADDED:
                 rows.filter(pk=schedule.pk).update(last_job=job.pk)
@@ -372,14 +372,14 @@ def check(schedule: Schedule, using: str | None = None) -> None:
     """
     if isinstance(dedup := _options(schedule.options).get("dedup"), dict):
         Dedup(**dedup)  # prepared_job() tolerates flags that are not booleans
-    wanted = prepared_job(schedule, schedule.args, schedule.kwargs, None, {})
-    if wanted.sqlite_problem:
+    prepared = prepared_job(schedule, schedule.args, schedule.kwargs, None, {})
+    if prepared.sqlite_problem:
         model = type(schedule)
         rows: QuerySet[Schedule] = QuerySet(
             model, using=using or router.db_for_write(model)
         )
         if not db.has_row_locks(rows):
-            raise ValueError(wanted.sqlite_problem)
+            raise ValueError(prepared.sqlite_problem)
 
 
 def prepared_job(
@@ -409,14 +409,14 @@ def prepared_job(
         dedup = Dedup(_overlap_id(schedule))
     meta = {**(options.pop("meta", None) or {}), **meta}
     spec = JobSpec(schedule.task, args, kwargs, meta=meta, dedup=dedup, **options)
-    wanted = prepare_job(spec)
-    wanted.made_by = {"schedule": schedule.name, "tick": tick}
+    prepared = prepare_job(spec)
+    prepared.made_by = {"schedule": schedule.name, "tick": tick}
     if tick is not None:
-        wanted.dispatched_by = None  # the row names its schedule
-        if isinstance(wanted.expires, timedelta):
+        prepared.dispatched_by = None  # the row names its schedule
+        if isinstance(prepared.expires, timedelta):
             # A tick that was missed for longer is too late as well.
-            wanted.expires = tick + wanted.expires
-    return wanted
+            prepared.expires = tick + prepared.expires
+    return prepared
 
 
 def _overlap_id(schedule: Schedule) -> str:
@@ -458,30 +458,30 @@ def _options(options: object) -> dict[str, Any]:
     return dict(options)
 
 
-def store(jobs: QuerySet[Job], wanted: PreparedJob) -> tuple[Job | None, str]:
+def store(jobs: QuerySet[Job], prepared: PreparedJob) -> tuple[Job | None, str]:
     """Store the job in the transaction at hand; return it, and "" or why it is not a new one.
 
     Instead of a job it returns None if the tick made none.
     """
     try:
         with transaction.atomic(using=jobs.db):
-            job, outcome = dispatch.dispatch(jobs, wanted)
+            job, outcome = dispatch.dispatch(jobs, prepared)
     except DedupConflict as error:
         return None, str(error)
     except IntegrityError as error:
         if not db.is_violation(error, jobs.model, "schedule", "tick"):
             raise
         return None, "There is a job of this tick already."
-    return _job_and_reason(wanted, job, outcome)
+    return _job_and_reason(prepared, job, outcome)
 
 
 def _job_and_reason(
-    wanted: PreparedJob, job: Job, outcome: DispatchOutcome
+    prepared: PreparedJob, job: Job, outcome: DispatchOutcome
 ) -> tuple[Job | None, str]:
     if outcome is DispatchOutcome.ADDED:
         return job, ""
     if outcome is DispatchOutcome.SKIPPED:
-        return None, f"Job {job.pk} holds the dedup id {wanted.rules.id!r}."
+        return None, f"Job {job.pk} holds the dedup id {prepared.rules.id!r}."
     is_rerun = outcome is DispatchOutcome.RERUN
     done = "asked to run again" if is_rerun else outcome.value
     return job, f"Job {job.pk}, which holds the dedup id, was {done}."

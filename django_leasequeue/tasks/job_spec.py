@@ -203,7 +203,7 @@ class PreparedJob:
     trace_context: dict[str, Any] | None = None
 
     @property
-    def expires_at(self) -> Any:
+    def expires_at(self) -> datetime | db.DatabaseNow | None:
         """The value or expression for the column of that name."""
         when = self.expires
         return db.DatabaseNow(when) if isinstance(when, timedelta) else when

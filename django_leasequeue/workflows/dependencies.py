@@ -57,18 +57,18 @@ def waits(rows: QuerySet[Job]) -> QuerySet[GroupWait]:
 
 
 def store(
-    rows: QuerySet[Job], wanted: list[PreparedJob], jobs: list[Job], new: Iterable[int]
+    rows: QuerySet[Job], batch: list[PreparedJob], jobs: list[Job], new: Iterable[int]
 ) -> None:
     """Store what the new followers of a batch wait for, in the transaction that inserts them.
 
-    `jobs`: for each of `wanted`, its job or the holder of its dedup id. `new`: the places of the
+    `jobs`: for each of `batch`, its job or the holder of its dedup id. `new`: the places of the
     jobs that were inserted. Raises JobGone for a predecessor that has no row, or whose id another
     job has by now.
     """
     model, inserted, dependencies = table(rows).model, set(), []
     identities: list[dict[str, Any]] = []
     for place in new:
-        pk, follows = jobs[place].pk, wanted[place].follows
+        pk, follows = jobs[place].pk, batch[place].follows
         inserted.add(pk)
         if follows is None:
             continue
