@@ -111,7 +111,7 @@ def delay_after(backoff: Backoff, attempt: int) -> timedelta:
     """
     if attempt < 1:
         raise ValueError(
-            f"Attempts are counted from 1, so there is no attempt {attempt}."
+            f"Attempts are numbered from 1, so there is no attempt {attempt}."
         )
     try:
         wait: Any = backoff(attempt)
@@ -142,7 +142,7 @@ def problem_with(backoff: object) -> str | None:
         kind = type(backoff).__name__
         return f"must be Exponential, Linear, Fixed or a callable, not {kind}"
     if inspect.iscoroutinefunction(backoff):
-        return "must be a plain function, not an async one"
+        return "must be a synchronous function, not an async one"
     return None
 
 

@@ -59,8 +59,8 @@ class DedupConflict(LeaseQueueError):
         self.owner_id, self.owner_task = owner_id, owner_task
         super().__init__(
             f"Dedup id {dedup_id!r} in queue {queue!r} is held by job {owner_id} of task "
-            f"{owner_task!r}, so no job of {wanted!r} was dispatched. Give each task ids of "
-            "its own, for example with the task's name as a prefix."
+            f"{owner_task!r}, so no job of {wanted!r} was dispatched. Use distinct dedup ids for "
+            "each task, for example by prefixing them with the task's name."
         )
 
 
@@ -133,9 +133,9 @@ class JobGone(NoResult):
 
     def __init__(self, job_id: int | None, group: str | None = None) -> None:
         self.job_id, self.group = job_id, group
-        what = f"Job {job_id} is not in the table: it was removed, or its dispatch was rolled back."
+        what = f"Job {job_id} does not exist: it was removed, or its dispatch was rolled back."
         if group is not None:
-            what = f"A job of the group {group!r} is not in the table any more: it was removed."
+            what = f"A job of the group {group!r} no longer exists: it was removed."
         super().__init__(
             f"{what} If RETENTION is 0, a job and its result are removed as soon as the job "
             "finishes."
@@ -163,7 +163,7 @@ class WaitTimeout(LeaseQueueError, TimeoutError):
 
     def __init__(self, waiting_for: Any, timeout: float | None) -> None:
         self.waiting_for, self.timeout = waiting_for, timeout
-        super().__init__(f"Not ended within {timeout:g} s: {waiting_for}.")
+        super().__init__(f"Timed out after {timeout:g} s waiting for {waiting_for}.")
 
 
 class WaitInTransaction(LeaseQueueError):
@@ -202,7 +202,7 @@ class JobCancelled(LeaseQueueError):
 
     def __init__(self, job_id: int) -> None:
         self.job_id = job_id
-        super().__init__(f"Job {job_id} is to be cancelled.")
+        super().__init__(f"Cancellation of job {job_id} was requested.")
 
 
 class JobTimeout(LeaseQueueError):
@@ -233,7 +233,7 @@ class StepRefused(LeaseQueueError):
 
     def __init__(self, job_id: int, name: str, why: str) -> None:
         self.job_id, self.name, self.why = job_id, name, why
-        super().__init__(f"Step {name!r} of job {job_id} is refused: {why}.")
+        super().__init__(f"Step {name!r} of job {job_id} can't run: {why}.")
 
 
 class UnsupportedResult(LeaseQueueError, TypeError):
@@ -244,7 +244,7 @@ class UnsupportedResult(LeaseQueueError, TypeError):
 
     def __init__(self, why: str) -> None:
         self.why = why
-        super().__init__(f"The task returned what can't be stored. {why}")
+        super().__init__(f"The task's return value can't be stored. {why}")
 
 
 class WorkersLost(LeaseQueueError):
@@ -272,7 +272,7 @@ class Discard(LeaseQueueError):
 
     def __init__(self, reason: str = "") -> None:
         self.reason = reason
-        super().__init__(reason or "The task gave up for good.")
+        super().__init__(reason or "The task failed permanently, without a retry.")
 
 
 class Cancel(LeaseQueueError):

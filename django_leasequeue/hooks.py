@@ -49,7 +49,7 @@ def check_callback(what: str, callback: Any) -> None:
     if isinstance(callback, str):
         if not is_dotted_path(callback):
             raise TypeError(
-                f"{what} must be a function or its dotted path, such as 'shop.hooks.tell'; "
+                f"{what} must be a function or its dotted path, such as 'shop.hooks.notify'; "
                 f"{callback!r} is neither."
             )
         return

@@ -678,8 +678,8 @@ class JobQuerySet(VerbQuerySet["Job"]):
     def _refuse_combined(self) -> None:
         if self.query.combinator:
             raise TypeError(
-                f"This method does not support a queryset made by {self.query.combinator}(). "
-                "Build the queryset with filter() and |, & or ~Q, or choose the jobs by "
+                f"This method does not support a queryset created by {self.query.combinator}(). "
+                "Build the queryset with filter() and |, & or ~Q, or select the jobs with "
                 "pk__in=[...]."
             )
 

@@ -90,7 +90,7 @@ class LatestKeepsDedupId(_OfJobs):
         """Do nothing: without the constraint the ids may stay where they are."""
 
     def describe(self) -> str:
-        return f"Let the latest {self.model} of each dedup id keep it"
+        return f"Keep each dedup id only on the latest {self.model} that has it"
 
 
 class _Statements(_OfJobs):
@@ -136,7 +136,7 @@ class NotifyWorkers(_Statements):
     _name = "notify_workers"
 
     def describe(self) -> str:
-        return f"Have PostgreSQL tell workers of new rows of {self.model}"
+        return f"Create the PostgreSQL NOTIFY trigger on {self.model}"
 
 
 class ForgetWorkers(NotifyWorkers):
@@ -146,7 +146,7 @@ class ForgetWorkers(NotifyWorkers):
     _name = "forget_workers"
 
     def describe(self) -> str:
-        return f"Have PostgreSQL tell nobody of new rows of {self.model}"
+        return f"Drop the PostgreSQL NOTIFY trigger on {self.model}"
 
 
 class LeaveRoom(_Statements):
@@ -161,7 +161,7 @@ class LeaveRoom(_Statements):
     _name = "leave_room"
 
     def describe(self) -> str:
-        return f"Have PostgreSQL leave room in the pages of {self.model}"
+        return f"Lower the PostgreSQL fillfactor of {self.model}"
 
 
 class AddPartialIndex(AddIndex):

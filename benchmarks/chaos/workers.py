@@ -62,7 +62,7 @@ class Worker:
     @property
     def takes_signals(self):
         """Whether it is so far that a SIGTERM stops it as it should."""
-        return "The worker starts" in self.output(self._begins)
+        return "Starting the worker" in self.output(self._begins)
 
     @property
     def ended_by_itself(self):

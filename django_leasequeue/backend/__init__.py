@@ -9,8 +9,8 @@ import django
 
 if django.VERSION < (6, 0):
     raise ImportError(
-        f"django_leasequeue.backend needs Django 6.0 or newer, since django.tasks came with "
-        f"it; this is Django {django.get_version()}. Use the decorator django_leasequeue.task."
+        "django_leasequeue.backend needs Django 6.0 or newer, which introduced django.tasks; "
+        f"this is Django {django.get_version()}. Use the decorator django_leasequeue.task."
     )
 
 from django_leasequeue.backend.lease_queue import (

@@ -244,7 +244,7 @@ def _of_options(options: Any, where: str) -> Iterator[CheckMessage]:
         yield _error(
             "E402",
             f"{where} has the unknown key {name!r}.",
-            hint or f"There are {', '.join(sorted(KNOWN))}.",
+            hint or f"Valid choices are {', '.join(sorted(KNOWN))}.",
         )
     for name in BACKEND_OPTIONS & options.keys():
         try:
@@ -279,7 +279,7 @@ def _of_database(alias: str, where: str) -> Iterator[CheckMessage]:
         close = get_close_matches(str(alias), connections.settings, n=1)
         yield _error(
             "E405",
-            f"{where}['OPTIONS']['database'] is {alias!r}, which DATABASES does not have.",
+            f"{where}['OPTIONS']['database'] is {alias!r}, which is not in DATABASES.",
             f"Did you mean {close[0]!r}?" if close else "Use an alias from DATABASES.",
         )
     elif not router.allow_migrate_model(alias, Job):

@@ -176,8 +176,8 @@ def _pool(alias: str, pool: Any) -> Iterator[CheckMessage]:
             yield new_message(
                 "W117",
                 f"The pool of database {alias!r} has {most} connections, but a worker runs "
-                f"{conf.threads} jobs at once (LEASEQUEUE['THREADS']). Some jobs will wait for "
-                "a connection and may fail.",
+                f"{conf.threads} jobs concurrently (LEASEQUEUE['THREADS']). Some jobs will wait "
+                "for a connection and may fail.",
                 f"Set DATABASES[{alias!r}]['OPTIONS']['pool']['max_size'] to "
                 f"{conf.threads} or more.",
             )

@@ -268,7 +268,7 @@ def _unknown_key(where: str, key: Any, allowed: Collection[str]) -> WrongSetting
         )
     names = sorted(allowed) if allowed is PER_QUEUE else [*allowed, "QUEUES"]
     close = get_close_matches(str(key).upper(), names, n=1)
-    known = f"The keys are {', '.join(names)}."
+    known = f"Valid keys are {', '.join(names)}."
     hint = f"Did you mean {close[0]!r}?" if close else known
     return WrongSetting("E002", f"{where} has the unknown key {_short(key)}.", hint)
 

@@ -217,7 +217,7 @@ class Retention:
         except UnknownKey as error:
             raise WrongSetting("E009", str(error)) from error
         except TypeError as error:
-            hint = 'For one status alone: {"succeeded": 3600}.'
+            hint = 'For a single status: {"succeeded": 3600}.'
             raise WrongSetting("E003", str(error), hint) from error
         except ValueError as error:
             raise WrongSetting("E004", str(error)) from error
@@ -412,7 +412,11 @@ def _check_keys(what: str, value: Mapping[Any, Any], known: Any) -> None:
         if key not in known:
             close = get_close_matches(str(key).lower(), known, n=1)
             names = ", ".join(repr(str(name)) for name in known)
-            hint = f"Did you mean {str(close[0])!r}?" if close else f"It takes {names}."
+            hint = (
+                f"Did you mean {str(close[0])!r}?"
+                if close
+                else f"Valid keys are {names}."
+            )
             raise UnknownKey(f"{what} has the unknown key {str(key)[:60]!r}. {hint}")
 
 

@@ -214,7 +214,7 @@ def start_locked(
         "now": stored_time(locked[0].claimed_at, statements.connection),
     }
     if statements.execute(statements.start_locked(), values) != len(locked):
-        raise DatabaseError("Rows that were locked have changed.")
+        raise DatabaseError("Locked rows were changed unexpectedly.")
 
 
 def claimed_rows(rows: QuerySet[Job], token: UUID) -> list[ClaimedRow]:

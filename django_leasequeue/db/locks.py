@@ -406,8 +406,8 @@ def _tell(refusals: dict[int, Error]) -> None:
     # A handler that fails must not undo what was done.
     with contextlib.suppress(Exception):
         logger.error(
-            "The database refuses to change the rows of these jobs: %s%s. They are left as they "
-            "are for a minute, and the others go on. It says: %s: %s",
+            "The database rejected updates to these jobs: %s%s. They are skipped for a minute; "
+            "other jobs are not affected. Error: %s: %s",
             ", ".join(map(str, ids[:_NAMED])),
             f" and {len(ids) - _NAMED} more" if len(ids) > _NAMED else "",
             type(error).__name__,

@@ -146,7 +146,8 @@ class Wanted:
         self._dispatches: dict[str, PreparedJob] = {}
         if not (self._columns or self.has_arguments or delay is not None):
             raise TypeError(
-                f"Say what to change: {', '.join(ChangeKeywords.__annotations__)}."
+                "Specify at least one value to change: "
+                f"{', '.join(ChangeKeywords.__annotations__)}."
             )
 
     def check_tasks(self, rows: QuerySet[Job], ids: Iterable[int]) -> None:

@@ -303,12 +303,12 @@ def why_lost(job: ClaimedJob, row: dict[str, Any] | None, unwritten: str) -> str
     if row is None:
         return "its row was removed"
     if row["nonce"] != job.nonce and row["processing_token"] != job.token:
-        return "its row is gone, and another job has its id"
+        return "its row was removed, and another job has its id"
     if row["claims"] != job.claims:
         return "another worker has claimed it since"
     if row["status"] != Status.RUNNING or row["processing_token"] != job.token:
-        return f"it was given back and is {row['status']}"
-    return None if row["lasts"] else f"its lease ended before {unwritten}"
+        return f"it was released and is now {row['status']}"
+    return None if row["lasts"] else f"its lease expired before {unwritten}"
 
 
 def check_claim(rows: QuerySet[Job], job: ClaimedJob) -> None:

@@ -35,14 +35,16 @@ class QueueSelection:
 
     def __post_init__(self) -> None:
         if not self.queues:
-            raise ValueError("Name at least one queue, or '*' for every queue.")
+            raise ValueError("Specify at least one queue, or '*' for every queue.")
         if len(set(self.queues)) != len(self.queues):
-            raise ValueError(f"A queue is named twice in {', '.join(self.queues)}.")
+            raise ValueError(f"A queue is listed twice in {', '.join(self.queues)}.")
         if ALL in self.exclude:
             raise ValueError("Excluding '*' would leave no queue.")
         both = self.exclude.intersection(self.queues)
         if both:
-            raise ValueError(f"Both taken and excluded: {', '.join(sorted(both))}.")
+            raise ValueError(
+                f"These queues are both selected and excluded: {', '.join(sorted(both))}."
+            )
 
     @classmethod
     def parse(cls, queues: str = ALL, exclude: str = "") -> QueueSelection:

@@ -79,7 +79,7 @@ class RetryResult(NamedTuple):
         elif pk in self.busy:
             why = "another transaction is changing it or has it locked; try again"
         else:
-            why = "its row is gone"
+            why = "its row was removed"
         raise RetryRefused(pk, why, holder)
 
 

@@ -596,7 +596,9 @@ def reason_of_cancel(events: str | None) -> str | None:
     if failure is None:
         return EXPIRED if ended_by_expiry(events) else reason_of_task(events)
     if "group" in failure:
-        return f"it follows the group {failure['group']!r}, of which a job was removed"
+        return (
+            f"it follows the group {failure['group']!r}, from which a job was removed"
+        )
     verb = "has" if failure["status"] == Status.FAILED else "was"
     return f"it follows job {failure['job']}, which {verb} {failure['status']}"
 

@@ -99,12 +99,12 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
             raise TypeError(f"when must be cron(...) or every(...), not {when!r}.")
         if when.name not in (None, name):
             raise ValueError(
-                f"The schedule {name!r} can't also have name={when.name!r}. Leave that out."
+                f"The schedule {name!r} can't also have name={when.name!r}. Remove that argument."
             )
         for option in options:
             if option not in _PUT_OPTIONS:
                 raise TypeError(
-                    f"put() has no option {option!r}. There are {', '.join(_PUT_OPTIONS)}."
+                    f"put() has no option {option!r}. Valid choices are {', '.join(_PUT_OPTIONS)}."
                 )
         if args is not None:
             options["args"] = args
@@ -147,7 +147,7 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
         query = self.query
         if not (names or query.where or query.is_sliced or query.combinator):
             raise TypeError(
-                "Say which schedules to remove: remove(name) or filter(...).remove()."
+                "Specify which schedules to remove: remove(name) or filter(...).remove()."
             )
         rows, ids = (self.filter(name__in=names) if names else self)._chosen()
         return editing.remove(rows, ids, _refuse_declared)
@@ -434,6 +434,6 @@ def _refuse_declared(schedules: list[Schedule]) -> None:
 
 def _declared_error(name: str) -> ValueError:
     return ValueError(
-        f"The code declares the schedule {name!r}, by @task(schedule=...). Change or remove it "
-        "there, or pause it."
+        f"The schedule {name!r} is declared in code, with @task(schedule=...). Change or remove "
+        "it there, or pause it."
     )

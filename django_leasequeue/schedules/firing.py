@@ -471,7 +471,7 @@ def store(jobs: QuerySet[Job], prepared: PreparedJob) -> tuple[Job | None, str]:
     except IntegrityError as error:
         if not db.is_violation(error, jobs.model, "schedule", "tick"):
             raise
-        return None, "There is a job of this tick already."
+        return None, "A job already exists for this tick."
     return _job_and_reason(prepared, job, outcome)
 
 

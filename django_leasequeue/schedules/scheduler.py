@@ -68,7 +68,7 @@ class Scheduler(BackgroundThread):
     def __init__(self, database: str) -> None:
         super().__init__("leasequeue-ticker")
         self._database = database
-        self._outage = DatabaseRetry("look at schedules", database)
+        self._outage = DatabaseRetry("check schedules", database)
         self._bounded = TimeLimit(database)
         self._began = clock.now()
         self._declarer = Declarer(database)
@@ -233,7 +233,7 @@ class Scheduler(BackgroundThread):
         if name not in self._logged:
             self._logged.add(name)
             logger.warning(
-                "Schedule %s makes no jobs: %s",
+                "Schedule %s can't create jobs: %s",
                 name,
                 problem,
                 extra={"schedule": name, "problem": problem},
@@ -243,7 +243,7 @@ class Scheduler(BackgroundThread):
         self._logged.discard(fired.schedule.name)
         for job in fired.jobs:
             logger.info(
-                "Schedule %s made job %s.",
+                "Schedule %s created job %s.",
                 fired.schedule.name,
                 job.pk,
                 extra={"schedule": fired.schedule.name, "job_id": job.pk},
@@ -261,8 +261,8 @@ class Scheduler(BackgroundThread):
             if name not in self._logged:
                 self._logged.add(name)
                 logger.warning(
-                    "The code declares a schedule %s, but one of that name was made in the admin "
-                    "or by put(): that one is in force.",
+                    "The code declares a schedule %s, but a schedule of that name was created in "
+                    "the admin or by put() and takes precedence.",
                     name,
                     extra={"schedule": name},
                 )

@@ -98,7 +98,9 @@ def _check_columns(columns: Mapping[str, Any]) -> None:
         if not hasattr(Job, name):
             known = sorted(field.name for field in Job._meta.concrete_fields)
             close = get_close_matches(name, known, n=1)
-            hint = f"Did you mean {close[0]!r}?" if close else f"It has {known}."
+            hint = (
+                f"Did you mean {close[0]!r}?" if close else f"Its columns are {known}."
+            )
             raise TypeError(f"A job has no column {name!r}. {hint}")
 
 
@@ -219,9 +221,9 @@ def _differences(before: Rows, after: Rows) -> list[str]:
         old, new = before.get(name, {}), after.get(name, {})
         for pk in old.keys() | new.keys():
             if pk not in new:
-                lines.append(f"  {name} {pk} is gone")
+                lines.append(f"  {name} {pk} was deleted")
             elif pk not in old:
-                lines.append(f"  {name} {pk} is new: {new[pk]}")
+                lines.append(f"  {name} {pk} was created: {new[pk]}")
             else:
                 lines += [
                     f"  {name} {pk}: {field} was {old[pk][field]!r}, is {value!r}"

@@ -249,7 +249,7 @@ class DatabaseRetry:
         connection = connections[self.database]
         is_transient = db.is_transient(error, connection)
         if is_transient:
-            logger.debug("Could not %s this time: %s", self.doing, error)
+            logger.debug("Failed to %s, will retry: %s", self.doing, error)
         else:
             self._log(error)
         # A connection that is broken says so at its first use only; a new one is cheap.
@@ -264,7 +264,7 @@ class DatabaseRetry:
         reset_queries()
         if self._logged_at:
             logger.warning(
-                "The database answers again, after %s to %s.",
+                "The database is available again, after %s to %s.",
                 plural(self._failures, "try", "tries"),
                 self.doing,
                 extra={"database": self.database},
@@ -278,7 +278,7 @@ class DatabaseRetry:
         self._logged_at = now
         logger.log(
             logging.WARNING,
-            "Cannot %s now, and tries again until it works: %s: %s",
+            "Cannot %s, retrying until it succeeds: %s: %s",
             self.doing,
             type(error).__name__,
             str(error).strip(),
@@ -359,7 +359,7 @@ def missing_migrations(database: str) -> list[str]:
                 return []
     except (InterfaceError, OperationalError) as error:
         logger.warning(
-            "The database does not answer yet: %s", error, extra={"database": database}
+            "Waiting for the database: %s", error, extra={"database": database}
         )
         connection.close()
         return []

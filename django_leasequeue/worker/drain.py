@@ -65,7 +65,7 @@ class ProgressLines(Display):
         ended = f"Drained: {listed(counts) or 'nothing was due'}."
         if self._total and not counts:
             # Stopped before the first end, or other workers had them.
-            ended = "No job has ended here."
+            ended = "This worker finished no jobs."
         self.say(f"{ended} {left}".rstrip())
 
 
@@ -204,7 +204,7 @@ def describe_remaining(options: WorkerOptions) -> str:
         "later": f"not due yet (the next at {next_at and local_time(next_at)})",
         "held_back": "blocked by a limit or by other jobs",
         "paused": f"in paused queues ({names})",
-        "others": "in queues that this worker does not take",
+        "others": "in queues that this worker does not serve",
     }
     total = sum(numbers[kind] for kind in words)
     parts = [f"{numbers[kind]} {words[kind]}" for kind in words if numbers[kind]]

@@ -104,7 +104,7 @@ class InProcess:
             if self._heartbeat is not None:
                 self._heartbeat.enter(name, os.getpid(), tasks)
             self._keeper.start()
-            logger.info("Worker %s runs jobs in this process.", name)
+            logger.info("Worker %s is running jobs in this process.", name)
             try:
                 with self._watchdog():
                     left = self._work()
@@ -156,7 +156,7 @@ class InProcess:
                 runs = self._running.unfinished()
                 running = sum(run.started_at is not None for run in runs)
                 self._progress.tell(
-                    f"Worker {self.name} stops: {self.stop.why}.",
+                    f"Worker {self.name} is stopping: {self.stop.why}.",
                     what_follows(self.stop, running, seconds),
                     running=running,
                 )

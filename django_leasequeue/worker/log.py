@@ -186,7 +186,7 @@ def try_write(write: Callable[[], None]) -> None:
     except BaseException as error:
         # A task's exception may be formatted here, whose code may raise even SystemExit.
         with contextlib.suppress(BaseException):
-            print(f"A line of the log is lost: {error!r}", file=sys.stderr)
+            print(f"A log record was lost: {error!r}", file=sys.stderr)
 
 
 # Control characters, formats such as turns of direction, halves of surrogate pairs, and the
@@ -402,7 +402,7 @@ def log_lost(job: ClaimedJob, outcome: Outcome, holder: str | None, why: str) ->
 def log_refused(job: ClaimedJob, outcome: Outcome, error: Exception) -> None:
     """Write the line for an outcome of which only the plainest form could be stored."""
     word = word_for(outcome)
-    text = " %s, but the database refuses the details: %s. It is stored without them."
+    text = " %s, but the database rejected the details: %s. The outcome was stored without them."
     log_about(logger.warning, job, text, word, error, error=error, outcome=word)
 
 
@@ -410,8 +410,8 @@ def log_not_stored(job: ClaimedJob, outcome: Outcome, error: Exception) -> None:
     """Write the line for an outcome that the database takes in no form."""
     word = word_for(outcome)
     text = (
-        " %s, but the database refuses to change its row: %s: %s. That is tried again while "
-        "the lease lasts; then the job is run again."
+        " %s, but the database rejected the update of its row: %s: %s. The update is retried "
+        "until the lease expires; then the job runs again."
     )
     words = word, type(error).__name__, str(error).strip()
     log_about(logger.error, job, text, *words, outcome=word)

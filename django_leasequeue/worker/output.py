@@ -181,7 +181,9 @@ class _Output:
             (self.spans, "span processor"),
         ):
             if len(queue):
-                _print(f"The worker ends without waiting any longer for a {name}.")
+                _print(
+                    f"The worker is exiting without waiting any longer for a {name}."
+                )
 
     def _copy_warnings(self, queued_before: float) -> None:
         """Print the older warnings and errors that the handlers still don't have."""

@@ -98,7 +98,7 @@ def _guarded(target: Callable[..., None], *args: Any) -> None:
     except BaseException:
         try:
             logger.critical(
-                "The thread %s failed, and this process can't do without it: it ends.",
+                "The thread %s failed. This process depends on it and is exiting.",
                 threading.current_thread().name,
                 exc_info=True,
             )
@@ -277,11 +277,11 @@ def what_follows(stop: Stop, running: int, seconds: float) -> str:
     """
     if stop.level is not Level.GRACEFUL or not running:
         return ""
-    jobs = "1 job runs and has" if running == 1 else f"{running} jobs run and have"
+    jobs = "1 running job has" if running == 1 else f"{running} running jobs have"
     second = "Ctrl-C" if stop.why == "SIGINT" else "signal"
     return (
-        f"{jobs} {seconds:g} s to end. A second {second} ends the worker at once, and what "
-        "has not ended by then is run again later."
+        f"{jobs} {seconds:g} s to finish. A second {second} stops the worker immediately, and "
+        "unfinished jobs will run again later."
     )
 
 

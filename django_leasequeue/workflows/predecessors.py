@@ -86,7 +86,7 @@ def _result(rows: QuerySet[Job], pk: int, text: str | None) -> Any:
         return None  # loaddata and save() store the result None as NULL
     result = read_json(text)
     if isinstance(result, BrokenJSON):
-        raise ResultNotStored(pk, "the text in its row is not JSON.")
+        raise ResultNotStored(pk, "the stored value is not valid JSON.")
     return result
 
 

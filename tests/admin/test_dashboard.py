@@ -187,7 +187,7 @@ def test_what_is_wrong_comes_first(admin_client):
     make_schedule(next_tick=DatabaseNow(-961))
     html = page(admin_client, DASHBOARD)
     problems = html.partition('class="leasequeue-problems"')[2].partition("</ul>")[0]
-    assert ("has ready jobs, but no live worker serves it.") in problems
+    assert "has ready jobs, but no live worker serves it." in problems
     assert "its tick is overdue by 16 minutes" in problems
     assert rows(html, "queues")[0].endswith("no worker Pause")
     assert "leasequeue-well" not in html
@@ -203,7 +203,7 @@ def test_workers_and_what_they_run(admin_client):
     gone, silent, live = rows(page(admin_client, DASHBOARD), "workers")
     assert gone.startswith(f"z no longer listed - - {lost.pk} tests.tasks.add for ")
     assert gone.endswith("lease expired")
-    assert silent == ("b dead or unreachable 3 minutes ago * -")
+    assert silent == "b dead or unreachable 3 minutes ago * -"
     assert re.match(
         rf"a live \d+ seconds ago mail {job.pk} tests.tasks.add for 2 minutes", live
     )
@@ -400,7 +400,7 @@ def test_who_may_pause(client, user):
     user("pause_queue")
     assert ">Pause</button>" in page(client, DASHBOARD)
     html = post(client, "pause", "mail", follow=True).content.decode()
-    assert ("“mail” was paused.") in html
+    assert "“mail” was paused." in html
     assert Queue.objects.get().paused_by == "ann"
     assert ">Resume</button>" in html
     html = post(client, "pause", "mail", follow=True).content.decode()

@@ -61,8 +61,8 @@ def test_cancel(admin_client, django_capture_on_commit_callbacks):
     with django_capture_on_commit_callbacks(execute=True):
         html = confirmed(admin_client, html)
     assert "1 job was cancelled." in html
-    assert ("1 running job was asked to stop.") in html
-    assert ("3 jobs were not changed, since they had already finished: ") in html
+    assert "1 running job was asked to stop." in html
+    assert "3 jobs were not changed, since they had already finished: " in html
     assert states() == ["cancelled", "running", "succeeded", "failed", "cancelled"]
     assert Job.objects.get(status="running").cancel_requested_at
     assert logged() == [
@@ -118,7 +118,7 @@ def test_run_now(admin_client):
     html = done(admin_client, "run", delayed, due, ended)
     assert "1 job is due now." in html
     assert f"1 job was not changed, since it was already due: {due.pk}." in html
-    assert (f"since it is running or finished: {ended.pk}.") in html
+    assert f"since it is running or finished: {ended.pk}." in html
     assert set(Job.objects.due()) == {delayed, due}
     assert f"{delayed.pk}/run/" not in page_of(admin_client, delayed)
     url = f"{JOBS}{other.pk}/run/"
@@ -152,7 +152,7 @@ def test_change(admin_client):
     html = admin_client.post(JOBS, data, follow=True).content.decode()
     assert "2 jobs were changed." in html
     assert f"dedup id in the new queue: {held.pk} (job {holder.pk} has it)." in html
-    assert (f"since it is running or finished: {running.pk}.") in html
+    assert f"since it is running or finished: {running.pk}." in html
     for job in waiting:
         after = row(job)
         assert (after["queue"], after["args"]) == ("mail", job.args)
@@ -249,7 +249,7 @@ def test_176_twice(admin_client):
     job = JobFactory(failed=True)
     forms = [asked(admin_client, "retry", job) for _ in range(2)]
     assert "1 job will run again." in confirmed(admin_client, forms[0])
-    assert ("since it is pending or running") in confirmed(admin_client, forms[1])
+    assert "since it is pending or running" in confirmed(admin_client, forms[1])
     assert Job.objects.get().round == job.round + 1
     assert len(logged()) == 1
 
@@ -264,7 +264,7 @@ def test_178_what_changes_while_a_user_reads_the_page(admin_client):
     Job.objects.filter(pk=gone.pk).delete()
     Job.objects.filter(pk=ended.pk).cancel()
     html = confirmed(admin_client, html, url=f"{JOBS}?status__exact=pending")
-    assert (f"1 job was not changed, since it no longer exists: {gone.pk}.") in html
+    assert f"1 job was not changed, since it no longer exists: {gone.pk}." in html
     assert f"since it no longer matches the filters: {ended.pk}." in html
     assert "1 job was cancelled." in html
     assert list(Job.objects.pending()) == [later]
@@ -338,7 +338,7 @@ def test_all_across_pages(admin_client, monkeypatch):
     everything = {"select_across": "1", "url": f"{JOBS}?status__exact=pending"}
     html = asked(admin_client, "cancel", jobs[0], **everything)
     assert table(html)[0][:2] == ["Pending", "5"]
-    assert ("Only the first 5 jobs of the list are included.") in html
+    assert "Only the first 5 jobs of the list are included." in html
     assert fields(html)["jobs"] == ",".join(str(job.pk) for job in jobs[:1:-1])
     assert "5 jobs were cancelled." in confirmed(admin_client, html)
     assert list(Job.objects.pending().order_by("pk")) == jobs[:2]

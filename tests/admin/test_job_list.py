@@ -218,7 +218,7 @@ def test_list_of_more_pages_than_a_user_turns(admin_client, monkeypatch):
     assert "Only the newest" not in page(admin_client, JOBS)
     jobs.insert(0, JobFactory().pk)
     html = page(admin_client, JOBS)
-    assert ("Only the newest 5 jobs are listed.") in html
+    assert "Only the newest 5 jobs are listed." in html
     assert listed(admin_client) == jobs[:2]
     assert listed(admin_client, "?p=3") == jobs[4:5]
     assert admin_client.get(JOBS + "?p=4").status_code == 302
@@ -370,8 +370,8 @@ def test_search_for_a_dedup_id_goes_through_the_index(admin_client, monkeypatch)
     assert list(found(admin_client, "receipt")) == []
     assert list(found(admin_client, str(old.pk))) == [old]
     # Only the search for parts says how far it has looked.
-    assert ("Searched 2 jobs") in page(admin_client, JOBS + "?q=receipt")
-    assert ("Searched") not in page(admin_client, JOBS + "?q=receipt:7")
+    assert "Searched 2 jobs" in page(admin_client, JOBS + "?q=receipt")
+    assert "Searched" not in page(admin_client, JOBS + "?q=receipt:7")
 
 
 def test_search_keeps_to_the_filter(admin_client):

@@ -47,7 +47,7 @@ def test_jobs_far_from_the_begin_by_status_queue_and_task(admin_client, short_re
     JobFactory.create_batch(3, succeeded=True, queue="other", task="other")
     for query, job in made.items():
         assert job.pk in listed(admin_client, f"?{query}"), query
-        assert ("Searched") not in page(admin_client, f"{JOBS}?{query}"), query
+        assert "Searched" not in page(admin_client, f"{JOBS}?{query}"), query
 
 
 def test_more_than_is_read_of_an_index(admin_client, short_reach, monkeypatch):
@@ -60,7 +60,7 @@ def test_more_than_is_read_of_an_index(admin_client, short_reach, monkeypatch):
     query = "?status__exact=failed"
     # Two of each, where there are two lanes; it looks for a third to know of more.
     assert listed(admin_client, query) == [one.pk, many[3].pk, many[2].pk, many[1].pk]
-    assert ("Searched 2 jobs") in page(admin_client, JOBS + query)
+    assert "Searched 2 jobs" in page(admin_client, JOBS + query)
     assert listed(admin_client, query + "&o=1")[:2] == [many[0].pk, many[1].pk]
 
 
@@ -71,11 +71,11 @@ def test_more_of_a_group_than_a_list_has(admin_client, monkeypatch):
     last, _ = JobFactory.create_batch(2, group="import")
     query = "?group=import&status__exact=failed"
     html = page(admin_client, JOBS + query)
-    assert (f"Searched 2 jobs, down to job {last.pk}.") in html
+    assert f"Searched 2 jobs, down to job {last.pk}." in html
     assert listed(admin_client, query) == []
     further = admin_client.get(JOBS + query).context["cl"].further
     assert listed(admin_client, further) == [old.pk]
-    assert ("Searched") not in page(admin_client, JOBS + further)
+    assert "Searched" not in page(admin_client, JOBS + further)
 
 
 # --- Elsewhere it looks at some, says so and goes on
@@ -101,13 +101,13 @@ def test_it_says_how_far_it_has_looked(admin_client, short_reach):
     """And offers to go on, and back; pages go on from where the list begins."""
     first, *_, last = JobFactory.create_batch(3)
     html = page(admin_client, JOBS + "?max_attempts__gt=3")
-    assert (f"Searched 2 jobs, down to job {last.pk - 1}.") in html
+    assert f"Searched 2 jobs, down to job {last.pk - 1}." in html
     [url] = re.findall(r'href="([^"]*from=[^"]*)">Continue the search', html)
     html = page(admin_client, JOBS + url.replace("&amp;", "&"))
-    assert ("Searched") not in html
+    assert "Searched" not in html
     assert "Back to the start" in html
     html = page(admin_client, JOBS + "?max_attempts__gt=3&o=1")
-    assert (f"Searched 2 jobs, up to job {first.pk + 1}.") in html
+    assert f"Searched 2 jobs, up to job {first.pk + 1}." in html
 
 
 @pytest.mark.parametrize("start", ["abc", "-1", str(2**70), "1.5"])

@@ -45,11 +45,11 @@ def test_a_search_goes_on_until_its_time_is_up(admin_client, monkeypatch):
     queries = ("?q=needle", "?q=needle&queue=default")
     for query in queries:
         assert listed(admin_client, query) == [near.pk, far.pk]
-        assert ("Continue the search") not in page(admin_client, JOBS + query)
+        assert "Continue the search" not in page(admin_client, JOBS + query)
     one_step(monkeypatch)
     for query in queries:
         assert listed(admin_client, query) == [near.pk]
-        assert ("Continue the search") in page(admin_client, JOBS + query)
+        assert "Continue the search" in page(admin_client, JOBS + query)
     url = JOBS + queries[0]
     assert "more may match" in asked(
         admin_client, "cancel", near, url=url, select_across="1"

@@ -349,7 +349,7 @@ def test_times_of_events_are_local(admin_client):
 def test_the_timeline_tells_a_short_run_in_milliseconds(admin_client):
     ended = NOON + timedelta(milliseconds=250)
     job = JobFactory(succeeded=True, last_attempted_at=NOON, finished_at=ended)
-    assert ("Succeeded after 250 ms.") in page_of(admin_client, job)
+    assert "Succeeded after 250 ms." in page_of(admin_client, job)
 
 
 def test_times_follow_the_activated_zone():

@@ -106,7 +106,7 @@ def test_a_queue_is_paused_by_its_name(admin_client):
     JobFactory(queue="MAIL")
     data = {"name": "MAIL", "reason": "The server is down."}
     html = admin_client.post(f"{QUEUES}add/", data, follow=True).content.decode()
-    assert ("The queue “MAIL” was paused.") in html
+    assert "The queue “MAIL” was paused." in html
     assert "Check the spelling." not in html
     row = Queue.objects.get()
     assert (row.name, row.paused_by, row.reason) == (

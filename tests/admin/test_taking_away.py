@@ -43,8 +43,8 @@ def test_release(admin_client):
     )
     assert row(stopped)["status"] == "running"
     html = confirmed(admin_client, html)
-    assert ("1 job was released from its worker and requeued.") in html
-    assert ("1 job was released from its worker and cancelled, as requested") in html
+    assert "1 job was released from its worker and requeued." in html
+    assert "1 job was released from its worker and cancelled, as requested" in html
     assert "4 jobs were not changed, since they were not running: " in html
     assert states() == [
         *("pending", "pending", "succeeded", "failed", "cancelled", "cancelled")
@@ -66,7 +66,7 @@ def test_delete(admin_client):
     html = confirmed(admin_client, html)
     assert "4 jobs were deleted." in html
     running = jobs["leased"]
-    assert (f"1 job was not deleted, since it is running: {running.pk}.") in html
+    assert f"1 job was not deleted, since it is running: {running.pk}." in html
     assert (
         f"1 job was not deleted, since its dedup window is still open: {kept.pk}."
         in html
@@ -89,7 +89,7 @@ def test_178_a_job_that_is_claimed_while_a_user_reads_the_page(admin_client):
     ended = {"processing_token": None, "processing_until": None, "status": "failed"}
     Job.objects.filter(pk=other.pk).update(**ended, finished_at=DatabaseNow())
     html = confirmed(admin_client, deleting)
-    assert (f"1 job was not deleted, since it is running: {held.id}.") in html
+    assert f"1 job was not deleted, since it is running: {held.id}." in html
     assert row(job) == before
     html = confirmed(admin_client, releasing)
     assert f"1 job was not changed, since it was not running: {other.pk}." in html
@@ -106,7 +106,7 @@ def test_a_run_that_began_after_the_page_was_shown(admin_client):
     assert held.id == job.pk
     told = confirmed(admin_client, html)
     assert f"since a worker has claimed it again: {job.pk}." in told
-    assert ("1 job was released from its worker and requeued.") in told
+    assert "1 job was released from its worker and requeued." in told
     response = admin_client.post(f"{JOBS}{job.pk}/release/", fields(form), follow=True)
     assert "has claimed it again" in response.content.decode()
     assert row(job)["processing_token"] == held.token

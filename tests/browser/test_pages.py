@@ -56,7 +56,7 @@ def test_jobs_are_cancelled_from_the_list_once_confirmed(visitor):
     visitor.click("#action-toggle")
     visitor.click("select[name=action] option[value=cancel]")
     visitor.click("button[name=index]")
-    eventually(lambda: "has ended" in visitor.text())
+    eventually(lambda: "already finished" in visitor.text())
     visitor.check("the question")
     visitor.click("#content input[type=submit]")
     eventually(lambda: "3 jobs were cancelled" in visitor.text())

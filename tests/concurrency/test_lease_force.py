@@ -74,7 +74,7 @@ def test_178_a_new_run_between_the_confirmation_and_the_write(admin_client):
         pause.resume()
         told = one.result()
     assert f"since a worker has claimed it again: {job.pk}." in told
-    assert ("1 job was released from its worker and requeued.") in told
+    assert "1 job was released from its worker and requeued." in told
     assert (again.id, before["processing_token"]) == (job.pk, again.token)
     assert row(job) == before
 

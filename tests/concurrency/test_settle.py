@@ -83,7 +83,7 @@ def test_lease_ends_while_the_outcome_is_on_its_way(settings):
     late = Failed({"message": "late"})
     job, settled = outrun_by_its_lease(held, lambda job: settle(job, late))
     assert settled.verdict is Verdict.LOST
-    assert "lease ended" in settled.why
+    assert "lease expired" in settled.why
     [again] = claim()
     assert (again.id, again.recoveries) == (job.id, 1)
 

@@ -68,7 +68,7 @@ def test_048_a_sleeper_is_told_at_its_next_beat(worker_process, announcement, mo
     assert announcement.wait().split()[0] != first
     thaw(*sleeper.family())
     assert announcement.wait() == "lost"
-    sleeper.wait_for("is lost: the row is in the name of")
+    sleeper.wait_for("was lost: the job is now held by")
     sleeper.wait_for("its outcome is discarded")
     [line] = [text for text in sleeper.output.splitlines() if "is discarded" in text]
     names = row(job)["worker_ids"].split()
@@ -112,7 +112,7 @@ def test_nothing_is_renewed_for_a_child_that_is_stopped(worker_process, announce
     thaw(child)
     announcement.release()
     process.wait_for("its outcome is discarded")
-    process.wait_for("goes on")
+    process.wait_for("was resumed")
     assert row(job) == before
     process.send(signal.SIGTERM)
     assert process.wait() == 0

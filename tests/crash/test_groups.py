@@ -81,7 +81,7 @@ def test_a_worker_that_is_told_to_stop_while_it_runs_the_last_job(worker, announ
     process = worker("--processes=1", "--shutdown-timeout=600")
     announcement.wait()
     process.send(signal.SIGTERM)
-    process.wait_for("takes no more jobs: SIGTERM.")
+    process.wait_for("stopped claiming jobs: SIGTERM.")
     announcement.release()
     assert process.wait() == 0
     assert (row(job)["status"], row(job)["blocked"]) == (Status.PENDING, 0)
@@ -90,7 +90,7 @@ def test_a_worker_that_is_told_to_stop_while_it_runs_the_last_job(worker, announ
 def test_an_idle_worker_runs_it_soon_after_a_cancel_by_hand(worker):
     later = tasks.add.using(group="g", delay=3600).dispatch(1, 2).job
     job = after("g")
-    worker("--in-process").wait_for("runs jobs in this process")
+    worker("--in-process").wait_for("is running jobs in this process")
     Job.objects.filter(pk=later.pk).cancel()
     assert Job.objects.get(pk=job.pk).wait(DEADLINE) == 3
 

@@ -87,8 +87,8 @@ def test_a_worker_starts_on_a_dead_line_and_works_once_it_is_not(worker_process)
     with proxied() as (proxy, environment):
         proxy.swallow()
         process = worker_process(settings=LONG, env=environment)
-        process.wait_for("The worker starts")
-        assert "The database does not answer yet" in process.output
+        process.wait_for("Starting the worker")
+        assert "Waiting for the database" in process.output
         proxy.forward()
         job = tasks.record_effect.dispatch("later").job
         eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
@@ -139,7 +139,7 @@ def test_097_098_an_outage_ends_no_worker_and_no_run(
     announcement.wait()
     getattr(proxy, trouble)()
     if trouble == "refuse":
-        process.wait_for("Cannot claim jobs now")
+        process.wait_for("Cannot claim jobs, retrying")
     announcement.release()
     proxy.forward()
     eventually(lambda: row(job)["status"] == Status.SUCCEEDED)

@@ -31,7 +31,7 @@ def test_a_stop_waits_for_callbacks(worker, announcement):
     assert announcement.wait() == "called"
     assert row(job)["status"] == Status.SUCCEEDED
     process.send(signal.SIGTERM)
-    process.wait_for("takes no more jobs")
+    process.wait_for("stopped claiming jobs")
     assert process.is_running
     announcement.release()
     assert process.wait() == 0
@@ -45,7 +45,7 @@ def test_a_stop_waits_no_longer_than_its_timeout(worker, announcement):
     process.send(signal.SIGTERM)
     assert process.wait() == 0
     assert announcement.is_silent()
-    assert "callbacks have not ended in time: those of job" in process.output
+    assert "callbacks did not finish in time (job" in process.output
 
 
 @pytest.mark.parametrize("where", ["--in-process", "--processes=1"])
@@ -56,8 +56,8 @@ def test_a_stop_ends_a_coroutine_that_is_no_job(worker, announcement, where):
     pid = int(announcement.wait())
     process.send(signal.SIGTERM)
     assert process.wait() == 0
-    assert "callbacks have not ended in time: those of job" in process.output
-    assert "is killed" not in process.output
+    assert "callbacks did not finish in time (job" in process.output
+    assert "was killed" not in process.output
     assert not Path(f"/proc/{pid}").exists()
 
 

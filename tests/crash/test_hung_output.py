@@ -33,7 +33,7 @@ def test_hung_handler_stops_neither_jobs_nor_the_exit(worker_process, where):
     process.wait_for("second")
     process.send(signal.SIGTERM)
     assert process.wait() == 0
-    assert "is killed" not in process.output
+    assert "was killed" not in process.output
 
 
 @pytest.mark.slow

@@ -69,10 +69,10 @@ def test_no_connection_left_ends_no_worker_and_no_run(
             proxy.forward()
             announcement.release()
             # Until now this thread of the worker has not asked for one.
-            process.wait_for("Cannot store the outcomes of jobs now")
+            process.wait_for("Cannot store the outcomes of jobs, retrying")
             said = process.output.partition("Cannot store")[2].partition("\n")[0]
             assert "too many" in said.lower()
-            process.wait_for("Cannot claim jobs now")
+            process.wait_for("Cannot claim jobs, retrying")
             assert (row(job)["status"], row(later)["status"]) == ("running", "pending")
             assert process.is_running
         eventually(lambda: statuses()[Status.SUCCEEDED] == 2)

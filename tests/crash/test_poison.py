@@ -146,9 +146,9 @@ def test_without_a_process_for_it_a_job_waits_until_it_is_alone(
 def test_153_children_that_die_at_once_are_started_ever_more_slowly(worker_process):
     settings = {"TASK_MODULES": ["tests.support.tasks.dying_at_import"]}
     process = worker_process(settings=settings)
-    process.wait_for("the next one starts in 2 s")
-    said = process.output.partition("the next one starts in 2 s")[0]
-    pauses = re.findall(r"the next one starts in ([\d.]+) s", said)
+    process.wait_for("its replacement starts in 2 s")
+    said = process.output.partition("its replacement starts in 2 s")[0]
+    pauses = re.findall(r"its replacement starts in ([\d.]+) s", said)
     # They begin anew after one that was so slow to die that it is no cause for a pause.
     assert pauses[-3:] == ["0", "0.5", "1"]
     assert said.count("exited with code 3") == len(pauses) + 1

@@ -77,8 +77,8 @@ def test_an_outcome_is_kept_until_it_can_be_written(
     later = tasks.add.dispatch(1, 1).job
     failover.begin()
     announcement.release()
-    process.wait_for("Cannot store the outcomes of jobs now")
-    process.wait_for("Cannot claim jobs now")
+    process.wait_for("Cannot store the outcomes of jobs, retrying")
+    process.wait_for("Cannot claim jobs, retrying")
     assert (row(job)["status"], row(later)["status"]) == ("running", "pending")
     assert process.is_running
     failover.end()

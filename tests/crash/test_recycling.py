@@ -52,7 +52,7 @@ def test_each_child_runs_so_many_jobs(worker, runs):
     ran = set(Job.objects.values_list("status", "attempts", "recoveries"))
     assert ran == {("succeeded", 1, 0)}
     assert "was lost" not in process.output
-    assert "takes no more jobs: it has run" in process.output
+    assert "stopped claiming jobs: it has run" in process.output
 
 
 def test_a_long_job_goes_on_beside_the_next_child(worker, announcement, runs):
@@ -114,7 +114,7 @@ def test_a_child_that_has_grown_too_large(worker, announcement, runs):
     process = worker("--processes=1", "--threads=2", "--max-memory=200")
     old = announcement.wait()
     note(runs, 1)
-    process.wait_for("takes no more jobs: it uses more than 200 MiB of memory")
+    process.wait_for("stopped claiming jobs: it uses more than 200 MiB of memory")
     eventually(lambda: len(process.children()) == 2)
     note(runs, 3)
     eventually(lambda: len(runs.runs()) == 4)

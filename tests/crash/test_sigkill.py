@@ -74,7 +74,7 @@ def test_a_killed_childs_job_is_pending_before_a_worker_claims_it(worker, announ
     child = int(announcement.wait())
     # While its child is dead the supervisor is told to stop: no other child starts.
     process.send(signal.SIGTERM)
-    process.wait_for("The worker stops")
+    process.wait_for("The worker is stopping")
     os.kill(child, signal.SIGKILL)
     assert process.wait() == 0
     values = row(job)

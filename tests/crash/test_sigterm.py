@@ -44,7 +44,7 @@ def test_148_a_running_job_finishes_and_no_other_starts(worker, announcement, nu
     announcement.wait()
     process.send(number)
     # The supervisor says that it stops before its child has heard of it.
-    process.wait_for(f"takes no more jobs: {number.name}.")
+    process.wait_for(f"stopped claiming jobs: {number.name}.")
     later = tasks.add.dispatch(1, 1).job
     announcement.release()
     assert process.wait() == 0
@@ -97,13 +97,13 @@ def test_a_signal_that_does_not_interrupt_the_wait_is_heard(worker_process):
     threads = {int(name) for name in os.listdir(f"/proc/{process.pid}/task")}
     other = min(threads - {process.pid})
     assert ctypes.CDLL(None).tgkill(process.pid, other, signal.SIGTERM) == 0
-    process.wait_for("The worker stops: SIGTERM.")
+    process.wait_for("The worker is stopping: SIGTERM.")
     assert process.wait() == 0
 
 
 def test_148_a_worker_stops_whose_children_have_not_started_yet(worker):
     process = worker(PATIENT)
-    process.wait_for("The worker starts")
+    process.wait_for("Starting the worker")
     process.send(signal.SIGTERM)
     assert process.wait() == 0
 
@@ -115,7 +115,7 @@ def test_a_terminals_ctrl_c_reaches_the_children_too_and_kills_none(
     process = worker(PATIENT)
     announcement.wait()
     os.killpg(process.pid, signal.SIGINT)
-    process.wait_for("The worker stops: SIGINT.")
+    process.wait_for("The worker is stopping: SIGINT.")
     announcement.release()
     assert process.wait() == 0
     assert row(job)["status"] == Status.SUCCEEDED
@@ -127,7 +127,7 @@ def test_a_service_manager_may_send_sigterm_to_all_at_once(worker, announcement)
     process = worker(PATIENT)
     announcement.wait()
     os.killpg(process.pid, signal.SIGTERM)
-    process.wait_for("The worker stops: SIGTERM.")
+    process.wait_for("The worker is stopping: SIGTERM.")
     announcement.release()
     assert process.wait() == 0
     assert row(job)["status"] == Status.SUCCEEDED
@@ -184,7 +184,7 @@ def test_an_outcome_that_comes_during_the_stop_is_stored(worker, announcement):
     announcement.wait()
     process.send(signal.SIGTERM)
     # Two signals that are pending at one time are one.
-    process.wait_for("The worker stops")
+    process.wait_for("The worker is stopping")
     announcement.release()
     eventually(lambda: statuses()[Status.SUCCEEDED] == 1)
     process.send(signal.SIGTERM)
@@ -199,7 +199,7 @@ def test_149_a_second_signal_gives_leases_up_at_once(worker, announcement, task,
     process = worker(PATIENT, mode)
     announcement.wait()
     process.send(signal.SIGINT)
-    process.wait_for("takes no more jobs: SIGINT.")
+    process.wait_for("stopped claiming jobs: SIGINT.")
     process.send(signal.SIGINT)
     assert process.wait() == 0
     assert_given_back(job)
@@ -212,10 +212,10 @@ def test_a_job_that_holds_the_interpreter_can_not_hold_up_the_stop(
     process = worker(PATIENT, "--threads=1")
     announcement.wait()
     process.send(signal.SIGTERM)
-    process.wait_for("The worker stops: SIGTERM.")
+    process.wait_for("The worker is stopping: SIGTERM.")
     process.send(signal.SIGTERM)
     assert process.wait() == 0
-    assert "did not leave in time and is killed" in process.output
+    assert "did not exit in time and was killed" in process.output
     assert_given_back(job)
 
 

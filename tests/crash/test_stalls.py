@@ -65,7 +65,9 @@ def test_stalled_settler_loses_only_the_outcome_it_was_writing(
     eventually(lambda: not request.exists())
     queued = tasks.add.dispatch(3, 4).job
 
-    process.wait_for(f"has stalled: no progress in {SETTLER}. The supervisor replaces")
+    process.wait_for(
+        f"has stalled: no progress in {SETTLER}. The supervisor is replacing"
+    )
     assert wait_for_status(queued)["claims"] == 1
     assert child in process.children()
     announcement.release()

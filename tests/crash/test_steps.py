@@ -182,7 +182,7 @@ def test_a_step_is_recorded_once_the_database_is_back(
     connection.close()
     server.stop_process()
     announcement.release()
-    process.wait_for("Cannot store the steps of jobs now")
+    process.wait_for("Cannot store the steps of jobs, retrying")
     assert announcement.is_silent()
     server.revive()
     heard(announcement, "between")

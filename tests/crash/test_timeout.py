@@ -112,7 +112,7 @@ def test_an_interrupted_child_is_replaced_while_its_other_job_finishes(
         assert shut.runs() == [(str(child), "long")]
     assert (row(long)["status"], row(long)["claims"]) == (Status.SUCCEEDED, 1)
     assert "Drained: 2 succeeded, 1 failed." in process.output
-    assert "is killed" not in process.output
+    assert "was killed" not in process.output
     assert "was lost" not in process.output
 
 
@@ -143,7 +143,7 @@ def test_a_child_goes_on_after_a_cancelled_coroutine(worker, announcement):
     assert_done(after)
     process.send(signal.SIGTERM)
     assert process.wait() == 0
-    assert "is killed" not in process.output
+    assert "was killed" not in process.output
 
 
 @pytest.mark.parametrize("task", STUBBORN, ids=lambda task: task.__name__)
@@ -268,8 +268,10 @@ def test_siblings_of_a_killed_child_run_again_uncounted(worker, announcement):
     announcement.release()
     assert_done(siblings[0])
     assert row(siblings[0])["attempts"] == 1
-    assert f"Given back, to be run again: jobs {siblings[0].id}" in process.output
-    assert "a job beside them did not stop at its timeout" in process.output
+    assert f"Released, to be run again: jobs {siblings[0].id}" in process.output
+    assert (
+        "another job in the same process did not stop at its timeout"
+    ) in process.output
     assert "was lost" not in process.output
 
 

@@ -35,6 +35,6 @@ def test_a_job_that_locks_itself_past_its_lease_runs_once(worker_process, announ
     assert (row(job)["claims"], row(job)["recoveries"]) == (1, 0)
     assert Effect.objects.count() == 1
     for worker in workers:
-        assert "is lost" not in worker.output
+        assert "was lost" not in worker.output
         worker.send(signal.SIGTERM)
     assert [worker.wait() for worker in workers] == [0, 0]

@@ -383,7 +383,7 @@ def test_case_084_a_callback_that_raises_after_the_commit(error, caplog):
     assert called == ["first"]
     assert names() == ["done"]
     assert Job.objects.get().status == Status.SUCCEEDED
-    assert "a callback that it gave to on_commit() raised" in caplog.text
+    assert "one of its on_commit() callbacks raised" in caplog.text
     assert run(write).settled.verdict is Verdict.WRITTEN
 
 

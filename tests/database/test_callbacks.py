@@ -423,8 +423,8 @@ def test_a_stop_says_which_callbacks_it_cuts_off(held, caplog, monkeypatch):
         assert working.executor.close(60, 0) == 1
     told = [r.getMessage() for r in caplog.records if "callbacks" in r.getMessage()]
     assert told == [
-        f"The worker stops, and callbacks are not called: those of job {second.pk}.",
-        f"The worker stops, and callbacks have not ended in time: those of job {first.pk}.",
+        f"The worker is stopping, so callbacks are not called (job {second.pk}).",
+        f"The worker is stopping, and callbacks did not finish in time (job {first.pk}).",
     ]
     # What is late ends all the same, once it may.
     held.go.set()
@@ -468,7 +468,7 @@ def test_without_a_thread_none_are_called_and_it_says_so(working, no_threads, ca
             working.start_all()
             assert working.word(job) == "succeeded"
             assert done(working) == []
-            text = f"so callbacks are not called: those of job {job.pk}."
+            text = f"so callbacks are not called (job {job.pk})."
             assert text in caplog.text
         assert working.executor.room() >= 1
         no_threads(1)

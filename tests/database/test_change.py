@@ -151,7 +151,7 @@ def test_in_async_code_and_on_a_choice_of_jobs_alone():
 @pytest.mark.parametrize(
     ("wanted", "error", "says"),
     [
-        ({}, TypeError, "Say what to change: priority, queue, delay"),
+        ({}, TypeError, "Specify at least one value to change: priority, queue, delay"),
         ({"priority": 101}, ValueError, "between -100 and 100"),
         ({"priority": "high"}, TypeError, "priority must be an int"),
         ({"queue": "*"}, ValueError, "not a valid queue name"),
@@ -390,7 +390,7 @@ def test_who_did_it_and_what_was_before():
         },
     }
     chosen(job).change(priority=4)
-    assert job.timeline()[-1].words == ("Changed. Previous values: priority 3.")
+    assert job.timeline()[-1].words == "Changed. Previous values: priority 3."
 
 
 def test_jobs_that_differed_share_statements():

@@ -107,7 +107,7 @@ def test_a_misspelt_queue(capsys):
     JobFactory(queue="mail")
     call_command("checkjobs", "--queue=mail", "--queue=mial", "--no-worker-needed")
     out, err = capsys.readouterr()
-    assert out == ("No problems found.\n")
+    assert out == "No problems found.\n"
     assert (
         "uses the queue 'mial'. Check the spelling." in err and "'mail'. Mis" not in err
     )

@@ -407,7 +407,7 @@ def test_a_connection_that_cannot_be_asked_is_dropped(monkeypatch, caplog):
         begin_and_write()
     monkeypatch.undo()
     assert mine.left_open == []
-    assert "is dropped: gone" in caplog.text
+    assert "Dropped connection 'default': gone" in caplog.text
     assert is_clean()
     assert names() == ["a"]
 

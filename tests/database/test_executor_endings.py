@@ -233,8 +233,8 @@ def test_a_release_that_cancels_is_not_logged_as_a_rerun(asked, caplog):
     keeper.start()
     assert keeper.close(DEADLINE)
     assert warnings_of(caplog) == [
-        f"Given back, to be run again: job {kept.id} (the worker stops).",
-        f"Cancelled instead of being run again: job {ended.id} (the worker stops).",
+        f"Released, to be run again: job {kept.id} (the worker is stopping).",
+        f"Cancelled instead of being run again: job {ended.id} (the worker is stopping).",
     ]
 
 

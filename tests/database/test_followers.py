@@ -353,7 +353,7 @@ def test_a_predecessor_is_removed_together_with_its_follower():
         ({"after": True}, TypeError, "not bool"),
         ({"after": add}, TypeError, "not Task"),
         ({"after": 2**63}, ValueError, "id of a job"),
-        ({"after": 2**62}, JobGone, "not in the table"),
+        ({"after": 2**62}, JobGone, "does not exist"),
         ({"after": add.spec(1, 2)}, ValueError, "predecessor first"),
         ({"after": Group("g"), "group": "g"}, ValueError, "itself"),
         ({"after": 1, "after_group": "g"}, ValueError, "not both"),

@@ -103,11 +103,11 @@ def test_by_a_schedule():
 def test_when_it_is_due():
     job = add.using(delay=600).dispatch(1, 2).job
     assert kinds(job) == ["dispatched", "due"]
-    assert told(job, Kind.DUE) == ("Becomes due.")
+    assert told(job, Kind.DUE) == "Becomes due."
     with dispatched_by("ann"):
         Job.objects.filter(pk=job.pk).run_now()
     assert kinds(job) == ["dispatched", "made_due"]
-    assert told(job, Kind.MADE_DUE) == ("Rescheduled to run immediately by ann.")
+    assert told(job, Kind.MADE_DUE) == "Rescheduled to run immediately by ann."
     delayed = JobFactory(created_at=DatabaseNow(-60))
     assert told(delayed, Kind.DUE) == "Became due."
 
@@ -146,7 +146,7 @@ def test_retries(concurrency):
     assert failed[1].data["exception_class"] == "builtins.ConnectionError"
     claimed = [event for event in job.timeline() if event.kind == Kind.CLAIMED]
     assert [event.data["attempt"] for event in claimed] == [1, 2, 3]
-    assert told(job, Kind.FAILED) == ("Failed permanently after 3 of 3 attempts.")
+    assert told(job, Kind.FAILED) == "Failed permanently after 3 of 3 attempts."
 
 
 def test_what_waits_for_its_next_attempt():
@@ -155,7 +155,7 @@ def test_what_waits_for_its_next_attempt():
     error = {"message": "m", "at": "no time", "attempt": 1}
     settle(*claim(), RetryLater(timedelta(600), error))
     assert kinds(job) == ["dispatched", "attempt_failed", "claimed", "due"]
-    assert told(job, Kind.DUE) == ("Next run is due.")
+    assert told(job, Kind.DUE) == "Next run is due."
 
 
 @pytest.mark.parametrize(
@@ -298,7 +298,7 @@ def test_retried_by_hand():
     job = JobFactory(succeeded=True, result=None)
     with dispatched_by("ann"):
         job.retry()
-    assert told(job, Kind.RETRIED) == ("Requeued by ann for a new round of attempts.")
+    assert told(job, Kind.RETRIED) == "Requeued by ann for a new round of attempts."
 
 
 def test_superseded():

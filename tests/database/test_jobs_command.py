@@ -458,7 +458,7 @@ def test_change_of_time_and_arguments(jobs):
 @pytest.mark.parametrize(
     ("words", "says"),
     [
-        ([], "Say what to change: priority, queue"),
+        ([], "Specify at least one value to change: priority, queue"),
         (["--priority=101"], "between -100 and 100"),
         (["--args=[1]"], "Arguments don't fit tests.tasks.add"),
         (["--args={}"], "args must be a list"),
@@ -643,7 +643,7 @@ def test_what_makes_no_sense(jobs, monkeypatch, verb):
 
 
 def test_stats(jobs):
-    assert ("There are no pending or running jobs.") in jobs("stats").out
+    assert "There are no pending or running jobs." in jobs("stats").out
     JobFactory.create_batch(2, queue="mail", run_at=DatabaseNow(-121))
     JobFactory(queue="mail", blocked=1, concurrency_key="k")
     JobFactory(queue="held")
@@ -700,7 +700,7 @@ def test_stats_say_where_they_stop(jobs, monkeypatch):
 
 
 def test_workers(jobs):
-    assert jobs("workers").out == ("There are no workers.\n")
+    assert jobs("workers").out == "There are no workers.\n"
     make_worker(name="w1", exclude=["video"])
     make_worker(name="w2", last_seen_at=DatabaseNow(-100))
     JobFactory.create_batch(2, leased=True, worker="w1")
@@ -782,7 +782,7 @@ def test_a_schedule_from_put_to_remove(jobs):
     [
         ("pause", 2, "pause NAME"),
         ("pause t", 1, "no schedule 't'"),
-        ("remove s", 1, "The code declares"),
+        ("remove s", 1, "is declared in code"),
         ("remove s --search=x", 2, "does not accept --search"),
         ("run s --args=[1]", 1, "don't fit"),
         ("put t --every=1h", 2, "needs --task"),
@@ -826,7 +826,7 @@ def test_a_database_that_refuses(jobs):
     with failing(OperationalError("gone"), times=9):
         said = jobs("list")
     assert said.code == 1
-    assert said.err == ("Error from the database 'default': gone\n")
+    assert said.err == "Error from the database 'default': gone\n"
 
 
 def test_colours(jobs, monkeypatch):

@@ -135,5 +135,5 @@ def test_what_a_worker_hears_at_its_very_end_is_called_or_told_of(caplog):
     assert called == [job.pk]
     [text] = [r.getMessage() for r in caplog.records if "callbacks" in r.getMessage()]
     assert text == (
-        "The worker stops, and callbacks are not called: those of job 987654321."
+        "The worker is stopping, so callbacks are not called (job 987654321)."
     )

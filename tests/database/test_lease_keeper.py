@@ -184,7 +184,7 @@ def test_a_lease_that_another_worker_has_is_told_as_lost(kept):
     kept.hold(mine, stolen)
     [(_, child, token, ids, why)] = eventually(lambda: kept.events.of("lost"))
     assert (child, token, ids) == ("child", mine.processing_token, {stolen.id})
-    assert why == "the row is in the name of another worker"
+    assert why == "the job is now held by another worker"
     eventually(lambda: kept.events.of("renewed"))
 
 

@@ -78,14 +78,14 @@ def test_a_claim_takes_the_others(caplog):
     with pytest.raises(Error, match="it stays"), transaction.atomic():
         Job.objects.filter(pk=bad.pk).update(worker="it")
     assert ids(claim(4)) == ids(good)
-    assert f"of these jobs: {bad.pk}. They are left as they are" in caplog.text
+    assert f"to these jobs: {bad.pk}. They are skipped" in caplog.text
     assert "it stays" in caplog.text
     # From then on it is left out, and no worker waits for it as for one that is due.
     later = JobFactory(priority=5)
     assert ids(claim(4)) == [later.pk]
     found = Job.objects.claim(QueueSelection.parse("*"), 4, uuid.uuid4(), WORKER)
     assert (found.jobs, found.due_in) == ([], None)
-    assert caplog.text.count("refuses") == 1
+    assert caplog.text.count("rejected updates") == 1
 
 
 def test_past_leases_of_the_others_are_recovered():

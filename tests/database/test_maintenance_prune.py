@@ -151,7 +151,7 @@ def test_166_trouble_is_told_and_passes(pruner, monkeypatch, caplog):
     pruner()
     eventually(lambda: not Job.objects.exists())
     assert told == [1] * 3
-    assert "Cannot prune now" in caplog.text
+    assert "Cannot prune, retrying" in caplog.text
 
 
 def test_156_it_ends_between_two_steps(pruner, monkeypatch):

@@ -325,7 +325,7 @@ def test_a_lost_connection_is_replaced(listener, caplog):
     sleep_until_told_that_it_waits(listener)
     with in_thread(lambda: add.dispatch(1, 2)):
         listener.sleep(FOR_EVER)
-    assert "Cannot listen for jobs now" in caplog.text
+    assert "Cannot listen for jobs, retrying" in caplog.text
 
 
 def test_behind_a_pooler_it_says_so_and_polls(listener, caplog):

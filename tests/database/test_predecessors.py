@@ -92,7 +92,7 @@ def test_a_result_that_another_program_broke_raises():
     follower, _ = add.using(after=job).dispatch(3, 4)
     run_jobs()
     Job.objects.filter(pk=job.pk).update(result=Value("{", output_field=TextField()))
-    with pytest.raises(ResultNotStored, match="not JSON"):
+    with pytest.raises(ResultNotStored, match="not valid JSON"):
         predecessors(Job.objects.all(), follower.pk)
 
 

@@ -235,6 +235,6 @@ def test_a_drain_says_what_waits_in_paused_queues_and_ends(capsys):
     )
     call_command("runjobs", "--in-process", "--drain", "--exclude=post")
     assert capsys.readouterr().err.splitlines()[-1] == (
-        "Drained: nothing was due. Still waiting: 4 jobs: 3 in paused queues (mail), "
-        "1 in queues that this worker does not take."
+        "Drained: nothing was due. Still waiting: 4 jobs: 3 in paused queues (mail), 1 in queues "
+        "that this worker does not serve."
     )

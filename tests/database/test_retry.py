@@ -166,7 +166,7 @@ def test_the_job_shows_what_was_done():
 def test_a_job_that_is_gone():
     job = JobFactory(failed=True)
     chosen(job).delete()
-    with pytest.raises(RetryRefused, match="its row is gone"):
+    with pytest.raises(RetryRefused, match="its row was removed"):
         job.retry()
 
 

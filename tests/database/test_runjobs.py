@@ -94,8 +94,11 @@ def drain_here(capsys):
         (["--async-tasks=0"], "--async-tasks must be at least 1, not 0"),
         (["--stop-after=0"], "--stop-after must be at least 1, not 0"),
         (["--shutdown-timeout=-1"], "--shutdown-timeout must be 0 or more seconds"),
-        (["--queues=a,a"], "--queues and --exclude: A queue is named twice"),
-        (["--queues=a", "--exclude=a"], "--queues and --exclude: Both taken and"),
+        (["--queues=a,a"], "--queues and --exclude: A queue is listed twice"),
+        (
+            ["--queues=a", "--exclude=a"],
+            "--queues and --exclude: These queues are both",
+        ),
         (
             ["--queues=a,caf\udce9", "--drain"],
             r"--queues is not valid UTF-8: 'a,caf\\udce9'",
@@ -287,7 +290,7 @@ def test_097_a_database_that_does_not_answer_at_the_start_is_waited_for(
 
     monkeypatch.setattr(database, "MigrationExecutor", refuse)
     assert database.missing_migrations("default") == []
-    assert "does not answer yet" in caplog.text
+    assert "Waiting for the database" in caplog.text
 
 
 def test_097_system_checks_that_need_a_database_do_not_keep_it_from_starting(
@@ -300,7 +303,7 @@ def test_097_system_checks_that_need_a_database_do_not_keep_it_from_starting(
     job = tasks.add.dispatch(1, 1).job
     call_command("runjobs", "--in-process", "--drain", skip_checks=False)
     assert row(job)["status"] == Status.SUCCEEDED
-    assert ("Some system checks were skipped") in caplog.text
+    assert "Some system checks were skipped" in caplog.text
 
 
 # --- Draining
@@ -458,8 +461,8 @@ def test_a_drain_ends_with_what_still_waits(drain_here):
     tasks.add.using(queue="aside").dispatch(1, 1)
     output = drain_here("--queues=default")
     assert output.splitlines()[-1] == (
-        "Drained: 1 succeeded. Still waiting: 5 jobs: 2 not due yet (the next at "
-        "2126-01-02 08:30:00 NST), 3 in queues that this worker does not take."
+        "Drained: 1 succeeded. Still waiting: 5 jobs: 2 not due yet (the next at 2126-01-02 "
+        "08:30:00 NST), 3 in queues that this worker does not serve."
     )
 
 
@@ -721,13 +724,13 @@ def test_151_changed_code_is_used_at_once(worker_process, tmp_path):
         save(source.format(2))
         process.wait_for("changing_tasks.py has changed")
         # Until an old child has heard of it, it may claim the next job.
-        left = "takes no more jobs: the code has changed"
+        left = "stopped claiming jobs: the code has changed"
         eventually(lambda: process.output.count(left) == 2)
         assert asked() == 2
         eventually(lambda: process.output.count("is ready as worker") == 4)
         save("import no_such_module")
         eventually(lambda: process.output.count(left) == 4)
-        process.wait_for("It is tried again once it has changed.")
+        process.wait_for("Waiting for it to change.")
         save(source.format(3))
         assert asked() == 3
         assert row(running)["status"] == Status.RUNNING

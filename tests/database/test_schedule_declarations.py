@@ -205,9 +205,9 @@ def test_the_command(code, capsys):
     assert capsys.readouterr().out == "Added: s.\n"
     with mock.patch.object(registry, "autodiscover"):
         call_command("syncschedules")
-    assert capsys.readouterr().out == ("No changes detected.\n")
+    assert capsys.readouterr().out == "No changes detected.\n"
     lost = failing(OperationalError("gone"), match="leasequeue_schedule", times=9)
-    with lost, pytest.raises(CommandError, match="'default' refused: gone"):
+    with lost, pytest.raises(CommandError, match="'default': gone"):
         call_command("syncschedules")
 
 

@@ -92,7 +92,7 @@ def test_a_put_that_ends_at_any_statement_leaves_nothing():
         ({"name": ""}, ValueError, "name of a schedule"),
         ({"name": "x" * 256}, ValueError, "255"),
         ({"when": "0 7 * * 1"}, TypeError, "must be cron"),
-        ({"when": every(hours=1, name="t")}, ValueError, "Leave that out"),
+        ({"when": every(hours=1, name="t")}, ValueError, "Remove that argument"),
         ({"task": "tests.tasks.ad"}, UnknownTask, "tests.tasks.add"),
         ({"args": [1]}, TypeError, "don't fit"),
         ({"args": "ab"}, TypeError, "list or tuple"),
@@ -110,7 +110,7 @@ def test_bad_values_are_refused_before_any_statement(given, error, text):
 
 def test_a_name_is_refused_for_as_long_as_code_declares_it():
     def refused():
-        return pytest.raises(ValueError, match="The code declares the schedule 's'")
+        return pytest.raises(ValueError, match="The schedule 's' is declared in code")
 
     put("mine")
     with temporary_task(lambda: None, name="s", schedule=every(hours=1)):
@@ -137,7 +137,7 @@ def test_a_deployment_leaves_them_alone():
 
 
 def test_remove_never_means_all_by_mistake():
-    with pytest.raises(TypeError, match="Say which"):
+    with pytest.raises(TypeError, match="Specify which"):
         Schedule.objects.remove(*[])
 
 

@@ -417,7 +417,7 @@ def test_past_or_within_the_buffer(outcome, left):
     before = row(job)
     settled = settle(job, outcome)
     assert (settled.verdict, settled.holder) == (Verdict.LOST, job.worker)
-    assert "lease ended" in settled.why
+    assert "lease expired" in settled.why
     assert row(job) == before
 
 
@@ -460,7 +460,7 @@ def test_given_back():
     before = row(job)
     settled = settle(job, Succeeded())
     assert settled.verdict is Verdict.LOST
-    assert "given back and is pending" in settled.why
+    assert "released and is now pending" in settled.why
     assert row(job) == before
 
 

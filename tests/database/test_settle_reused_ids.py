@@ -77,7 +77,7 @@ def test_a_neighbours_token_does_not_admit_a_lost_outcome(outcome, retention, se
     before = row(new)
     refused, written = Job.objects.settle([(lost, outcome), (other, outcome)])
     assert (refused.verdict, written.verdict) == (Verdict.LOST, Verdict.WRITTEN)
-    assert refused.why == "its row is gone, and another job has its id"
+    assert refused.why == "its row was removed, and another job has its id"
     assert row(new) == before
 
 

@@ -61,9 +61,9 @@ def test_it_is_recorded_with_who_and_when(job):
     ("now", "why"),
     [
         ({"processing_token": uuid.uuid4(), "claims": 3}, "another worker has claimed"),
-        ({"processing_token": uuid.uuid4()}, "given back and is running"),
-        ({"processing_until": DatabaseNow(-1)}, "its lease ended before the step"),
-        ({"processing_until": DatabaseNow(29)}, "its lease ended before the step"),
+        ({"processing_token": uuid.uuid4()}, "released and is now running"),
+        ({"processing_until": DatabaseNow(-1)}, "its lease expired before the step"),
+        ({"processing_until": DatabaseNow(29)}, "its lease expired before the step"),
     ],
 )
 def test_a_stale_worker_records_nothing(job, now, why, first):
@@ -80,7 +80,7 @@ def test_a_stale_worker_records_nothing(job, now, why, first):
 
 def test_a_job_that_was_given_back_or_is_gone_takes_no_step(job):
     Job.objects.release(job.token)
-    with pytest.raises(JobRunAborted, match="is pending"):
+    with pytest.raises(JobRunAborted, match="is now pending"):
         record(job)
     Job.objects.filter(status=Status.PENDING).delete()
     with pytest.raises(JobRunAborted, match="its row was removed"):

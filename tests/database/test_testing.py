@@ -472,7 +472,7 @@ def test_idempotent_tasks(task):
 
 
 def test_a_task_that_does_harm():
-    with pytest.raises(AssertionError, match=r"tests\.Effect \d+ is new"):
+    with pytest.raises(AssertionError, match=r"tests\.Effect \d+ was created"):
         assert_idempotent(tasks.effect_each_time, ["x"])
     assert_idempotent(tasks.effect_each_time, ["x"], ignore=["tests.Effect"])
 
@@ -494,7 +494,7 @@ def test_changes_and_mails_are_seen():
         assert_idempotent(count_up)
     assert_idempotent(count_up, ignore=["tests.Effect.pid"])
     assert_idempotent(count_up, ignore="tests.Effect.pid")
-    with pytest.raises(AssertionError, match="mail 1 is new"):
+    with pytest.raises(AssertionError, match="mail 1 was created"):
         assert_idempotent(send)
 
 

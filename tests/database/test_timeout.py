@@ -286,7 +286,7 @@ def test_jobs_beside_it_are_given_back_uncounted():
     assert release.ids == {beside.id}
     [killed] = release.take_killed()
     assert (killed.job_id, type(killed.outcome)) == (late.id, Failed)
-    assert "beside them" in release.why
+    assert "in the same process" in release.why
     values = row(beside)
     assert (values["status"], values["attempts"]) == (Status.PENDING, 0)
     assert (values["recoveries"], values["errors"]) == (1, [])

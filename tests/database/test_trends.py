@@ -168,7 +168,7 @@ def test_its_trouble_is_not_the_pruners(caplog):
     with failing(OperationalError("no such table"), times=99):
         one.look()
         one.look()
-    assert caplog.text.count("Cannot count finished jobs now") == 1
+    assert caplog.text.count("Cannot count finished jobs, retrying") == 1
 
 
 # --- The history

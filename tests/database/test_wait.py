@@ -153,7 +153,9 @@ def test_a_timeout(wait):
     job = JobFactory()
     (held,) = claim()
     Job.objects.progress(held, '{"done":1}')
-    with pytest.raises(WaitTimeout, match=r"within 0 s: job \d+ \(running\)") as caught:
+    with pytest.raises(
+        WaitTimeout, match=r"after 0 s waiting for job \d+ \(running\)"
+    ) as caught:
         wait(job, dt.timedelta(0))
     assert isinstance(caught.value, TimeoutError)
     assert caught.value.timeout == 0
@@ -312,7 +314,7 @@ def test_combined_querysets_are_refused(verb):
     jobs = Job.objects.group("a").union(Job.objects.group("b"))
     call = getattr(jobs, verb)
     call = async_to_sync(call) if verb == "await_all" else call
-    told = r"made by union\(\). Build the queryset with filter\(\) .* or choose the jobs by pk__in"
+    told = r"created by union\(\). Build the queryset with filter\(\) .* with pk__in"
     with pytest.raises(TypeError, match=told):
         call()
     assert set(Job.objects.pending()) == {job}
@@ -322,7 +324,7 @@ def test_combined_querysets_are_refused(verb):
 def test_a_group_that_does_not_end(wait):
     JobFactory(group="a")
     JobFactory(group="a", succeeded=True)
-    with pytest.raises(WaitTimeout, match="within 0 s: 1 of 2 jobs"):
+    with pytest.raises(WaitTimeout, match="after 0 s waiting for 1 of 2 jobs"):
         wait(Job.objects.group("a"), 0)
 
 

@@ -168,7 +168,7 @@ class WorkerProcess:
 
     def assert_few_troubles(self):
         """Assert that it has told of an outage, and not of each of its many tries."""
-        told = Counter(re.findall(r"Cannot (.+?) now", self.output))
+        told = Counter(re.findall(r"Cannot (.+?), retrying", self.output))
         # By each of a few processes, and again if it is interrupted.
         assert max(told.values(), default=0) <= 6, told
 

@@ -166,7 +166,7 @@ def test_an_async_callable_is_told():
 @pytest.mark.parametrize("attempt", [0, -1])
 def test_attempts_are_counted_from_one(attempt):
     """There is no wait after an attempt that never was."""
-    with pytest.raises(ValueError, match="counted from 1"):
+    with pytest.raises(ValueError, match="numbered from 1"):
         delay_after(Fixed(1), attempt)
 
 
@@ -210,7 +210,7 @@ async def async_backoff(attempt):
         (lambda attempt: 1, None),
         (Exponential, "is the class Exponential, not an instance: call it"),
         (30, "must be Exponential, Linear, Fixed or a callable, not int"),
-        (async_backoff, "must be a plain function, not an async one"),
+        (async_backoff, "must be a synchronous function, not an async one"),
     ],
 )
 def test_problem_with_says_what_is_no_backoff(backoff, why):

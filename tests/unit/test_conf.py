@@ -102,12 +102,12 @@ def test_e002_unknown_key_with_a_suggestion(settings, key):
 def test_e002_unknown_key_without_a_suggestion(settings):
     """A key like no other is told with the list of those that exist."""
     problem = only(settings, {"COLOUR": "red"})
-    assert problem.hint.startswith("The keys are LEASE, ")
+    assert problem.hint.startswith("Valid keys are LEASE, ")
     assert "QUEUES" in problem.hint
     assert only(settings, {3: 4}).id == "E002"
     problem = only(settings, {"QUEUES": {"mail": {"x" * 1_000: 1}}})
     assert len(problem.message) < 200
-    assert problem.hint == f"The keys are {', '.join(sorted(PER_QUEUE))}."
+    assert problem.hint == f"Valid keys are {', '.join(sorted(PER_QUEUE))}."
 
 
 @pytest.mark.parametrize("key", ["THREADS", "MAX_ERRORS", "QUEUES"])

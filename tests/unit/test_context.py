@@ -84,7 +84,7 @@ def test_a_cancel_is_seen_and_raised_by_check():
     context.check()
     context.cancel()
     assert context.cancel_requested
-    with pytest.raises(JobCancelled, match="Job 41 is to be cancelled"):
+    with pytest.raises(JobCancelled, match="Cancellation of job 41 was requested"):
         context.check()
 
 

@@ -24,7 +24,7 @@ def test_098_an_outage_is_told_once_and_again_when_it_is_over(lines):
     assert pauses[0] <= 0.1
     assert 2.5 <= pauses[-1] <= 5
     assert [level for level, _ in lines()] == ["WARNING", "WARNING"]
-    assert "Cannot claim jobs now" in lines()[0][1]
+    assert "Cannot claim jobs, retrying" in lines()[0][1]
     assert "refused" in lines()[0][1]
     assert "after 20 tries" in lines()[1][1]
 

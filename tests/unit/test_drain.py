@@ -84,7 +84,7 @@ def test_a_drain_that_is_stopped_before_a_job_has_ended_says_so():
     stream = io.StringIO()
     DrainProgress(ProgressLines(3, stream)).close("Still waiting: 3 jobs: 3 due.")
     assert stream.getvalue().splitlines()[-1] == (
-        "No job has ended here. Still waiting: 3 jobs: 3 due."
+        "This worker finished no jobs. Still waiting: 3 jobs: 3 due."
     )
 
 

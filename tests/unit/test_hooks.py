@@ -30,7 +30,7 @@ async def tell(ended):
         Callable(),
         tell,
         print,
-        "shop.hooks.tell",
+        "shop.hooks.notify",
     ],
 )
 def test_what_may_be_a_callback(callback):
@@ -42,7 +42,7 @@ def test_what_may_be_a_callback(callback):
     [
         (3, "must be a function or its dotted path, not int"),
         ([tell], "not list"),
-        ("tell", "such as 'shop.hooks.tell'; 'tell' is neither"),
+        ("tell", "such as 'shop.hooks.notify'; 'tell' is neither"),
         ("shop.hooks:tell", "is neither"),
         ("", "is neither"),
         (lambda: None, "is called with one argument, the EndedRun"),

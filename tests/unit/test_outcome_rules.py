@@ -121,7 +121,7 @@ def test_case_087_a_value_that_cannot_be_stored_is_a_success_without_result(
     assert len(calls) == 1
     (warning,) = warnings_of(caplog)
     assert outcome.problem in warning
-    assert "Job 41 (tests.made) succeeds without a result" in warning
+    assert "Job 41 (tests.made) succeeded, but its return value" in warning
 
 
 # --- Whatever a task raises
@@ -328,7 +328,7 @@ def test_a_backoff_that_fails_gives_way_to_the_default(backoff, caplog):
     outcome = run(fail, max_attempts=2, options={"backoff": backoff})
     assert timedelta(0) < outcome.delay <= timedelta(seconds=1)
     assert outcome.error["message"] == "as asked"
-    assert "waits by the default backoff" in caplog.text
+    assert "uses the default backoff" in caplog.text
 
 
 def test_retry_chooses_its_delay():

@@ -52,10 +52,10 @@ def test_names_are_exact():
     [
         ("", "", "at least one queue"),
         (" , ,", "", "at least one queue"),
-        ("mail,mail", "", "named twice"),
-        ("*,*", "", "named twice"),
+        ("mail,mail", "", "listed twice"),
+        ("*,*", "", "listed twice"),
         ("*", "*", "would leave no queue"),
-        ("mail,slow", "slow", "Both taken and excluded: slow"),
+        ("mail,slow", "slow", "These queues are both selected and excluded: slow"),
     ],
 )
 def test_nonsense_is_refused(queues, exclude, words):

@@ -20,7 +20,7 @@ ERROR = {
 def test_a_success_loses_its_result():
     plain = without_details(Succeeded("[1]"))
     assert plain.result is None
-    assert plain.problem.startswith("the database refused it")
+    assert plain.problem.startswith("the database rejected it")
 
 
 @pytest.mark.parametrize(

@@ -65,9 +65,9 @@ def test_who_stops_a_worker_is_told_what_follows(stop):
     stop.request(Level.GRACEFUL, "SIGINT")
     assert what_follows(stop, 0, 25) == ""
     told = what_follows(stop, 1, 25)
-    assert told.startswith("1 job runs and has 25 s to end. A second Ctrl-C ends")
+    assert told.startswith("1 running job has 25 s to finish. A second Ctrl-C stops")
     stop.why = "SIGTERM"
     told = what_follows(stop, 3, 0.5)
-    assert told.startswith("3 jobs run and have 0.5 s to end. A second signal ends")
+    assert told.startswith("3 running jobs have 0.5 s to finish. A second signal stops")
     stop.request(Level.AT_ONCE, "SIGTERM")
     assert what_follows(stop, 3, 25) == ""

@@ -158,7 +158,7 @@ def test_a_handler_that_raises_anything_ends_no_worker(capsys):
     with contextlib.ExitStack() as stack:
         stack.callback(log.logger.logger.removeHandler, tracker)
         log.logger.error("Job 7 failed.")
-    assert "A line of the log is lost: SystemExit()" in capsys.readouterr().err
+    assert "A log record was lost: SystemExit()" in capsys.readouterr().err
 
 
 def test_places_of_many_frames_are_the_outer_and_inner_ones():

@@ -25,8 +25,8 @@ def test_they_survive_the_way_to_a_child():
         ({"stop_after": 0}, "stop_after must be at least 1"),
         ({"shutdown_timeout": -1}, "shutdown_timeout must be 0 or more"),
         ({"shutdown_timeout": float("nan")}, "shutdown_timeout must be 0 or more"),
-        ({"queues": "a,a"}, "named twice"),
-        ({"queues": "a", "exclude": "a"}, "Both taken and excluded"),
+        ({"queues": "a,a"}, "listed twice"),
+        ({"queues": "a", "exclude": "a"}, "both selected and excluded"),
     ],
 )
 def test_options_that_make_no_sense_are_refused(wrong, message):

@@ -237,7 +237,7 @@ class UnansweredClaims:
         self, database: str, bounded: TimeLimit, leases: SupervisorLink
     ) -> None:
         self._database, self._bounded, self._leases = database, bounded, leases
-        self._outage = DatabaseRetry("give back what a claim took", database)
+        self._outage = DatabaseRetry("release the jobs of a failed claim", database)
         # When the server must have ended each statement, by `clock.now()`.
         self._tokens: dict[UUID, float] = {}
 

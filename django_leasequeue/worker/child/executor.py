@@ -401,6 +401,6 @@ class Executor:
 def _broken(run: Run, error: BaseException) -> Outcome:
     """Return the outcome of a run in which the worker's own code raised."""
     job = run.job
-    text = ": an error of the worker itself ended this run."
+    text = ": this run was ended by an internal error in the worker."
     log_about(logger.critical, job, text, error=error)
     return let_go(failure(job, None, error))

@@ -186,8 +186,8 @@ class Listener(IdleSleep):
                 self._serve(line)
             except db.SharedSession as error:
                 logger.warning(
-                    "Workers poll for jobs, since %s: set NOTIFY to False, or let them "
-                    "connect to the server itself.",
+                    "Workers poll for jobs, since %s: set NOTIFY to False, or connect them "
+                    "directly to the database server.",
                     error,
                     extra={"database": self._database},
                 )

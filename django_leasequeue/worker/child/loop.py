@@ -144,7 +144,7 @@ class Loop:
             close_idle()
         if left:
             logger.warning(
-                "Jobs that did not end in time (%s) and are given back: %s.",
+                "Releasing jobs that did not finish in time (%s): %s.",
                 self._stop.why,
                 left,
                 extra={"jobs": left},
@@ -231,9 +231,11 @@ class Loop:
 
     def _log_end(self) -> None:
         logger.info(
-            "Worker %s takes no more jobs: %s.",
+            "Worker %s stopped claiming jobs: %s.",
             self._worker,
-            self._stop.why or self._stop.retires or "it has had its share",
+            self._stop.why
+            or self._stop.retires
+            or "it has run its share of --stop-after",
             extra={"worker": self._worker},
         )
 

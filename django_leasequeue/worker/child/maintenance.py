@@ -89,7 +89,9 @@ class GroupChecker:
     def __init__(self, database: str) -> None:
         self._database = database
         self._bounded = TimeLimit(database)
-        self._outage = DatabaseRetry("start jobs that waited for a group", database)
+        self._outage = DatabaseRetry(
+            "unblock jobs that were waiting for a group", database
+        )
         self._seen = GroupState()
         # Whether outcomes were stored since the last look.
         self.has_cause = False
@@ -144,7 +146,9 @@ class GroupChecker:
         if seen.has_followers:
             self._plan_for_followers(now, now - began, started)
         if started:
-            logger.debug("%s start: their groups are done.", plural(started, "job"))
+            logger.debug(
+                "Unblocked %s whose groups have finished.", plural(started, "job")
+            )
         return started
 
     def _plan_for_followers(self, now: float, took: float, started: int) -> None:
@@ -279,7 +283,7 @@ class RunCounter(BackgroundThread):
         super().__init__("leasequeue-counter")
         self._database = database
         self._bounded = TimeLimit(database)
-        self._outage = DatabaseRetry("store the counts of runs", database)
+        self._outage = DatabaseRetry("store run counts", database)
         self._lock = threading.Lock()
         self._counts: run_counts.Counts = defaultdict(run_counts.RunStats)
         self._unsent: run_counts.Report | None = None

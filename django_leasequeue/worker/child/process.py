@@ -48,7 +48,7 @@ from django_leasequeue.worker.threads import (
 if TYPE_CHECKING:
     from django_leasequeue.worker.child.loop import Loop
 
-_SIGTERM = "the child got SIGTERM"
+_SIGTERM = "the child received SIGTERM"
 
 
 class Bootstrap(Protocol):
@@ -81,7 +81,7 @@ def work(bootstrap: Bootstrap, failure: BaseException | None, early: list[int]) 
     log.configure(options.verbosity)
     if failure is not None:
         log.logger.warning(
-            "%s can't be run once more in a child process, which does without: %r",
+            "%s could not be re-run in a child process, which continues without it: %r",
             bootstrap.program,
             failure,
             exc_info=failure,
@@ -191,7 +191,7 @@ def _hear(
         with liveness.Watched():
             _obey(message, stop, running, wakeup)
     reports.gives_back = False
-    log.logger.warning("The supervisor is gone, so this child stops.")
+    log.logger.warning("The supervisor is gone, so this child is stopping.")
     stop.request(Level.GRACEFUL, "the supervisor is gone")
 
 
@@ -202,7 +202,7 @@ def _obey(message: Message, stop: Stop, running: HeldRuns, wakeup: Wakeup) -> No
         case {"do": "retire", "why": why}:
             stop.retire(why)
         case {"do": "leave"}:
-            stop.request(Level.AT_ONCE, "at once")
+            stop.request(Level.AT_ONCE, "immediate shutdown")
         case {"do": "killed"}:
             running.add_killed(KilledRun.from_message(message))
             wakeup.wake()
@@ -231,7 +231,7 @@ def wait_for_change(bootstrap: Bootstrap, error: BaseException) -> None:
     reports = _reports(bootstrap, options)
     Watcher(reports.changed, error)
     log.configure(options.verbosity)
-    log.logger.error("The code can't be loaded. It is tried again once it has changed.")
+    log.logger.error("The code could not be loaded. Waiting for it to change.")
     for message in Receiver(bootstrap.control):
         if message["do"] in ("stop", "leave"):
             reports.leaving()

@@ -435,8 +435,8 @@ class HeldRuns:
                 log_about(
                     logger.info,
                     run.job,
-                    " is to be cancelled. The run is told; if it does not look, it goes on to "
-                    "its end.",
+                    " was asked to cancel. If the task does not check for cancellation, it runs "
+                    "to completion.",
                 )
 
     def lose_overdue(self) -> None:
@@ -465,7 +465,7 @@ def _log_loss(run: Run) -> None:
         return
     run.loss_is_logged = True
     text = (
-        ": the lease of %s is lost: %s. The run is told, its outcome will be refused, and "
-        "another worker runs the job."
+        ": the lease of %s was lost: %s. The run was notified, its outcome will be discarded, "
+        "and another worker will run the job."
     )
     log_about(logger.warning, run.job, text, run.job.worker, why)

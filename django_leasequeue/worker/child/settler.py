@@ -43,10 +43,8 @@ _FIRST_BUSY_PAUSE, _LONGEST_BUSY_PAUSE = 0.02, 1.0
 # though the error says nothing of the kind: MySQL closes the connection on a packet that it
 # finds too large. An outage is the server's, however often it comes.
 _SUSPICIOUS = 3
-_NOT_STORED = (
-    "The details of this error could not be stored; the worker's log says why."
-)
-_RESULT_REFUSED = "the database refused it; the worker's log says why."
+_NOT_STORED = "The details of this error could not be stored; see the worker's log."
+_RESULT_REFUSED = "the database rejected it; see the worker's log."
 
 
 @dataclass(slots=True, eq=False)

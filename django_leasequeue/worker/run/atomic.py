@@ -176,8 +176,8 @@ class _Attempt:
             log_about(
                 logger.error,
                 self.job,
-                " succeeded, but a callback that it gave to on_commit() raised "
-                "after the commit: %s. Further callbacks were not called.",
+                " succeeded, but one of its on_commit() callbacks raised after the commit: %s. "
+                "Further callbacks were not called.",
                 redactor(self.job)(message_of(error)),
                 error=loggable(self.job, error),
             )

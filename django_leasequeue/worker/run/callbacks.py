@@ -151,7 +151,7 @@ class CallbackThreads(QueueThreads[Run | KilledRun]):
                     self.start_one()
             except RuntimeError as error:
                 # The settler calls this, and must go on.
-                logger.error("No further thread for callbacks: %s.", error)
+                logger.error("Could not start another thread for callbacks: %s.", error)
             has_threads = bool(self.threads)
             if not has_threads:
                 self._open.difference_update(runs)
@@ -211,7 +211,8 @@ class CallbackThreads(QueueThreads[Run | KilledRun]):
             open_now = set(self._open)
         warn_not_called(open_now & waiting)
         _warn(
-            "The worker stops, and callbacks have not ended in time", open_now - waiting
+            "The worker is stopping, and callbacks did not finish in time",
+            open_now - waiting,
         )
 
 
@@ -226,7 +227,7 @@ def _wants(task: TaskOptions | None, outcome: Outcome) -> bool:
 
 def warn_not_called(runs: Iterable[Run | KilledRun | None]) -> None:
     """Log the runs, if any, whose callbacks are not called because the worker stops."""
-    _warn("The worker stops, and callbacks are not called", set(runs))
+    _warn("The worker is stopping, so callbacks are not called", set(runs))
 
 
 def _warn(what: str, runs: Set[Run | KilledRun | None]) -> None:
@@ -236,7 +237,7 @@ def _warn(what: str, runs: Set[Run | KilledRun | None]) -> None:
         run.job_id if isinstance(run, KilledRun) else run.job.id for run in runs if run
     )
     logger.warning(
-        "%s: those of %s %s.",
+        "%s (%s %s).",
         what,
         "job" if len(ids) == 1 else "jobs",
         ", ".join(map(str, ids)),
@@ -267,7 +268,7 @@ def call_all(
         ):
             _call(callback, ended_run(job, outcome))
     except BaseException as error:  # it may raise even SystemExit
-        text = ": its callback %s raised %s; the job's outcome stays as it is."
+        text = ": its callback %s raised %s; the job's outcome is not affected."
         option = _OPTIONS[type(outcome)]
         kind, shown = type(error).__name__, loggable(job, error)
         log_about(logger.error, job, text, option, kind, error=shown, callback=option)
@@ -391,6 +392,6 @@ def _send(name: str, job: ClaimedJob, call: Callable[[], Answers]) -> None:
 
 
 def _log_error(name: str, job: ClaimedJob, who: str, error: BaseException) -> None:
-    text = ": in %s, %s raised %s; nothing of the job changes."
+    text = ": in %s, %s raised %s; the job is not affected."
     kind, shown = type(error).__name__, loggable(job, error)
     log_about(logger.error, job, text, name, who, kind, error=shown, signal=name)

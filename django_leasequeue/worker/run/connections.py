@@ -289,7 +289,7 @@ def _or_drop(connection: Any, step: Callable[[Any], Any]) -> Any:
         return step(connection)
     except Exception as error:
         logger.debug(
-            "Connection %r is dropped: %s",
+            "Dropped connection %r: %s",
             connection.alias,
             error,
             extra={"database": connection.alias},

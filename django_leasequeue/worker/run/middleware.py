@@ -133,7 +133,7 @@ class MiddlewareStack:
     def _failed(self, path: str, error: BaseException) -> None:
         if error is self.error:
             return  # middleware may pass the task's own error on
-        text = ": the middleware %s raised %s, which changes nothing of the run."
+        text = ": the middleware %s raised %s, which does not affect the run."
         job, kind = self._job, type(error).__name__
         shown = loggable(job, error)
         log_about(logger.error, job, text, path, kind, error=shown, middleware=path)

@@ -97,7 +97,7 @@ def outcome_of_value(
         return Succeeded(text)
     # The message may quote keys of the value.
     problem = clean_text(redactor(job)(problem), *row_updates.LONGEST_REASON)
-    line = " succeeds without a result. The return value is not kept: %s"
+    line = " succeeded, but its return value could not be stored: %s"
     log_about(logger.warning, job, line, problem, problem=problem)
     return Succeeded(None, problem)
 
@@ -289,7 +289,7 @@ def unknown_task(job: ClaimedJob, error: UnknownTask) -> Outcome:
     """
     described = row_updates.repeatable(error_entry(job, error), job.round)
     described["message"] += (
-        " A worker goes on with the code that it started with: restart it after a deploy."
+        " A worker keeps running the code that it started with: restart it after a deploy."
     )
     if row_updates.times_in_a_row(job.errors, described) < UNKNOWN_TASK_TIMES:
         return RetryLater(UNKNOWN_TASK_DELAY, described, counted=False)
@@ -304,11 +304,10 @@ def workers_lost(job: ClaimedJob, limit: int) -> Failed:
         "workers were lost while they ran",
     )
     error = WorkersLost(
-        f"{lost} this job, {job.lost_alone} of them while they ran nothing else; "
-        f"MAX_RECOVERIES allows {limit}. It was not run again. Such a task crashes its "
-        "process, uses up "
-        "its memory, or calls os._exit(); each loss that was seen stands among the errors. "
-        "Mend the task, then run it again: job.retry()."
+        f"{lost} this job, {job.lost_alone} of them while they ran nothing else; MAX_RECOVERIES "
+        f"allows {limit}. It was not run again. The task may crash its process, run out of "
+        "memory, or call os._exit(); each observed loss is listed in the job's errors. Fix the "
+        "task, then call job.retry()."
     )
     return failed(job, error, counted=False)
 
@@ -334,6 +333,6 @@ def _backoff(job: ClaimedJob, task: TaskOptions | None) -> timedelta:
         backoff = task.backoff if task else None
         return delay_after(backoff or conf.backoff(job.queue), job.attempts + 1)
     except Exception as error:
-        text = " waits by the default backoff. %s"
+        text = " uses the default backoff. %s"
         log_about(logger.warning, job, text, error, error=error)
         return delay_after(Exponential(), job.attempts + 1)

@@ -44,8 +44,8 @@ from django_leasequeue.worker.run.timeout import RunTimeLimit
 # What a task returns that has done no work yet.
 _NOT_RUN = {
     CoroutineType: "a coroutine that was not awaited",
-    GeneratorType: "a generator, of which nothing has run",
-    AsyncGeneratorType: "an async generator, of which nothing has run",
+    GeneratorType: "a generator that was never iterated",
+    AsyncGeneratorType: "an async generator that was never iterated",
 }
 
 

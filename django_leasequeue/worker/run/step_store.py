@@ -83,7 +83,7 @@ class ProgressWriter:
                     # One that is past may still be renewed, by a transaction of the run itself.
                     is_own = is_held or own_row(jobs, run.job).exists()
             except Exception as error:
-                logger.debug("Progress is not stored this time: %s", error)
+                logger.debug("Could not store progress: %s", error)
                 connection = connections[self._database]
                 if not db.is_transient(error, connection):
                     connection.close()
@@ -93,7 +93,7 @@ class ProgressWriter:
                     if run.job.unstored_progress is text:
                         run.job.unstored_progress = None
             elif not is_own and not run.closed:
-                run.context.lose("the row says that it is no longer this worker's")
+                run.context.lose("the job no longer belongs to this worker")
 
 
 class StepStore(StepQuestions):

@@ -204,7 +204,10 @@ class Steps:
                 yield step, min(left, _TOLD_AFTER)
                 if not is_logged and not step.done():
                     is_logged = True
-                    text = ": its task has ended, and the run waits for steps in other threads."
+                    text = (
+                        ": its task has returned, and the run is waiting for steps in other "
+                        "threads."
+                    )
                     log_about(logger.info, self._job, text)
 
     def _called(
@@ -361,7 +364,7 @@ def _as_recorded(name: str, value: Any) -> tuple[Any, str]:
         return serialization.load(text), text
     except (TypeError, ValueError) as error:
         error.add_note(
-            "The step has run, but what it returned can't be recorded, so a retry would run it "
+            "The step has run, but its return value can't be recorded, so a retry would run it "
             "again. Return None or a small JSON value, such as an id."
         )
         raise

@@ -227,7 +227,9 @@ class ChildPool:
         if self._solo and child and child.is_idle and not child.was_told:
             self._solo.is_wanted = False
             child.was_told = True
-            child.tell({"do": "stop", "why": "no more jobs are to run alone"})
+            child.tell(
+                {"do": "stop", "why": "no more jobs need a process of their own"}
+            )
 
     def close(self) -> None:
         """Close the pipes of the children that are left, which stops them."""
@@ -242,7 +244,7 @@ class ChildPool:
             child = ChildProcess(place.number, options, self._ended)
         except (OSError, RuntimeError) as error:
             place.start_at = clock.now() + place.failed()
-            logger.error("Child %s can't be started now: %s", place.number, error)
+            logger.error("Could not start child %s: %s", place.number, error)
             return None
         place.child, place.start_at = child, None
         return child

@@ -130,9 +130,9 @@ class ChildProcess:
         stopped = is_stopped(self.pid)
         if stopped != self._was_stopped:
             self._was_stopped = stopped
-            what = "goes on"
+            what = "was resumed"
             if stopped:
-                what = "was stopped by a signal, so its leases are not renewed until it goes on"
+                what = "was stopped by a signal, so its leases are not renewed until it is resumed"
             logger.warning("Child %s %s.", self.number, what)
         return stopped
 
@@ -180,16 +180,16 @@ class ChildProcess:
         ]
         self.was_killed = True
         self._process.kill()
-        jobs, why = [late.run.job_id for late in self.overdue], "did not leave in time"
+        jobs, why = [late.run.job_id for late in self.overdue], "did not exit in time"
         if jobs:
             late = plural(
                 len(jobs),
                 "job that did not stop at its timeout",
                 "jobs that did not stop at their timeouts",
             )
-            why = f"runs {late} ({', '.join(map(str, jobs))})"
+            why = f"is running {late} ({', '.join(map(str, jobs))})"
         logger.warning(
-            "Child %s %s and is killed.",
+            "Child %s %s and was killed.",
             self.number,
             why,
             extra={"child_pid": self.pid, "job_ids": jobs},

@@ -86,9 +86,11 @@ class LeaseKeeper:
         self._releases: list[OrphanedJobs] = []
         self._bounded = TimeLimit(database)
         self._outage = DatabaseRetry("renew leases", database)
-        self._release_outage = DatabaseRetry("give jobs back", database)
-        self._cancels_outage = DatabaseRetry("look for cancels", database)
-        self._showing_outage = DatabaseRetry("show this worker", database)
+        self._release_outage = DatabaseRetry("release jobs", database)
+        self._cancels_outage = DatabaseRetry(
+            "check for cancellation requests", database
+        )
+        self._showing_outage = DatabaseRetry("record this worker's heartbeat", database)
         self._wakeup = Wakeup()
         # When to renew again after a failure, by `clock.now()`.
         self._retry_at = 0.0
@@ -242,11 +244,11 @@ class LeaseKeeper:
         reasons: dict[str, set[int]] = defaultdict(set)
         for job_id in lost:
             status, worker = found.get(job_id, (None, ""))
-            why = f"it is {status}, and {worker} had it last"
+            why = f"it is {status}, and was last held by {worker}"
             if status is None:
                 why = "its row was removed"
             elif status == Status.RUNNING:
-                why = f"the row is in the name of {worker}"
+                why = f"the job is now held by {worker}"
             reasons[why].add(job_id)
         return reasons
 
@@ -272,7 +274,7 @@ class LeaseKeeper:
 
     def _report(self, release: OrphanedJobs) -> None:
         for what, ids in (
-            ("Given back, to be run again", release.ids - release.cancelled),
+            ("Released, to be run again", release.ids - release.cancelled),
             ("Cancelled instead of being run again", release.cancelled),
         ):
             if ids:
@@ -286,8 +288,8 @@ class LeaseKeeper:
                 )
         if not release.is_settled:
             logger.error(
-                "The jobs of a process that is gone could not be given back; another "
-                "worker runs them when their leases end."
+                "Could not release the jobs of a process that has exited; another worker will "
+                "run them when their leases expire."
             )
         self._events.released(release.child, release.ids)
 

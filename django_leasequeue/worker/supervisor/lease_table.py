@@ -262,8 +262,8 @@ class OrphanedJobs:
     def why(self) -> str:
         """Why the jobs are given back."""
         if self._was_killed:
-            return "a job beside them did not stop at its timeout"
-        return self.death or "the worker stops"
+            return "another job in the same process did not stop at its timeout"
+        return self.death or "the worker is stopping"
 
     @property
     def _event_reason(self) -> str | None:

@@ -55,7 +55,7 @@ _LOOK_EVERY = 2.0
 # Seconds of the longest wait: poll() takes no more than 24 days.
 _LONGEST_PAUSE = 3600.0
 # Added to the log line for the death of a child that was never ready to work.
-_UNREADY = " before it could work (what it said is above)"
+_UNREADY = " during startup (see its output above)"
 
 
 class Supervisor:
@@ -99,7 +99,7 @@ class Supervisor:
             handled(stopper(self.stop), self._wakeup.waking),
         ):
             logger.info(
-                "The worker starts, with %s, for queues %s of database %r.",
+                "Starting the worker with %s for queues %s of database %r.",
                 children,
                 f"{queues} without {without}" if without else queues,
                 self._options.database,
@@ -155,7 +155,7 @@ class Supervisor:
             return
         if self._pool.is_hopeless:
             self.gave_up = True
-            self.stop.request(Level.GRACEFUL, "its children die before they can work")
+            self.stop.request(Level.GRACEFUL, "its child processes die during startup")
         if not self._pool.is_idle:
             return
         # A child announces a claim before it sends it, so by now the pipe would say so.
@@ -226,7 +226,9 @@ class Supervisor:
         child.tell({"do": "stop", "why": "it has stalled"})
         kill_at = clock.now() + self._options.shutdown_timeout + GRACE
         child.kill_at = min(kill_at, child.kill_at or kill_at)
-        remedy = "The supervisor " + ("stops it" if self.stop.asked else "replaces it")
+        remedy = "The supervisor " + (
+            "is stopping it" if self.stop.asked else "is replacing it"
+        )
         log_stall(child.name, stall, remedy, child_pid=child.pid)
         if place.child is not child:
             return
@@ -246,7 +248,7 @@ class Supervisor:
         kill_at = self.stop.ends_at(seconds) + GRACE
         self._leave_at = kill_at + GIVING_BACK
         self._progress.tell(
-            f"The worker stops{' at once' if at_once else ''}: {self.stop.why}.",
+            f"The worker is stopping{' immediately' if at_once else ''}: {self.stop.why}.",
             what_follows(self.stop, running, seconds),
             running=running,
         )
@@ -282,7 +284,7 @@ class Supervisor:
         for place, child in self._pool.children():
             if child.was_told or self.stop.asked:
                 continue
-            logger.info("Child %s starts anew: %s has changed.", child.number, path)
+            logger.info("Child %s is restarting: %s has changed.", child.number, path)
             child.was_told = True
             if child.name is None:
                 child.end()
@@ -314,11 +316,13 @@ class Supervisor:
         if death is not None:
             pause = 0.0 if child.was_replaced else place.lost(child, child.has_worked)
             logger.error(
-                "Child %s was lost: %s%s. Its jobs are given back%s.",
+                "Child %s was lost: %s%s. Its jobs are released%s.",
                 child.number,
                 death,
                 "" if child.name else _UNREADY,
-                "" if self.stop.asked else f", and the next one starts in {pause:g} s",
+                ""
+                if self.stop.asked
+                else f", and its replacement starts in {pause:g} s",
                 extra={"worker": child.name, "child_pid": child.pid, "death": death},
             )
         child.close()
@@ -375,7 +379,7 @@ class Supervisor:
                 child.kill()
         if self._untold:
             logger.warning(
-                "No child was left to call the callbacks of killed runs: those of %s.",
+                "No child process was left to call the callbacks of these killed runs: %s.",
                 ", ".join(str(killed.job_id) for killed in self._untold),
                 extra={"job_ids": [killed.job_id for killed in self._untold]},
             )
