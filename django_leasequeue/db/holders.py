@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
 def find_holder(
     rows: QuerySet[Job], queue: str, dedup_id: str, *, locking: bool = False
-) -> Any:
-    """Return the job that has this dedup id, whether it still holds it or not; else None.
+) -> Job | None:
+    """Return the job whose row has this dedup id, whether or not it still holds the id.
 
-    With `in_window`: whether its dedup window lasts; and `has_expired`. `locking`: by a locking
-    read, which on InnoDB sees rows that the transaction's snapshot hides.
+    The job has the annotations of dedup.with_window(). `locking` makes this a locking read, which
+    on InnoDB also sees rows that the transaction's snapshot hides.
     """
     statements = get_statements(rows)
     connection = statements.connection
