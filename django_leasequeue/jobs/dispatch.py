@@ -133,7 +133,9 @@ def _observed(
             for job in jobs:
                 facts = {"job_id": job.pk, "task": job.task, "queue": job.queue}
                 facts["dispatched_by"] = origin
-                logger.debug("Job %s (%s) is dispatched", job.pk, job.task, extra=facts)
+                logger.debug(
+                    "Job %s (%s) was dispatched", job.pk, job.task, extra=facts
+                )
             job_dispatched.send_robust(
                 rows.model, jobs=jobs, dispatched_by=origin, using=rows.db
             )

@@ -46,7 +46,7 @@ def make_ticks(
         return _Bounded(CronLine(text, zone), starts, ends)
     if kind == EVERY:
         return _Bounded(Interval(text, starts or anchor), starts, ends)
-    raise ValueError(f"A schedule is of the kind 'cron' or 'every', not {kind!r}.")
+    raise ValueError(f"A schedule's kind must be 'cron' or 'every', not {kind!r}.")
 
 
 class CronLine:

@@ -217,7 +217,9 @@ def every(
             f"every() takes whole seconds, at least one, not {step.total_seconds():g} s."
         )
     if "tz" in options:
-        raise TypeError("every() has no tz: an interval is the same in each zone.")
+        raise TypeError(
+            "every() does not accept tz: an interval is the same in every time zone."
+        )
     return Recurrence(kind=EVERY, text=str(step // timedelta(seconds=1)), **options)
 
 

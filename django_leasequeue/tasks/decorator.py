@@ -263,7 +263,7 @@ def task(
     def decorate(func: Callable[..., Any]) -> Task[..., Any]:
         if name is None and not hasattr(func, "__qualname__"):
             raise TypeError(
-                f"{func!r} has no name of its own, so @task needs one: name='shop.send'."
+                f"{func!r} has no usable name, so pass one to @task: name='shop.send'."
             )
         made = TaskOptions(
             name=name or f"{func.__module__}.{func.__qualname__}",
@@ -284,8 +284,8 @@ def _check(what: str, options: dict[str, Any], known: Set[str]) -> None:
         hint = (
             f"Did you mean {close[0]!r}?"
             if close
-            else f"There are {', '.join(sorted(known))}."
+            else f"Valid choices are {', '.join(sorted(known))}."
         )
         if meant in close and meant == "max_attempts":
-            hint += " It counts the first run, too."
+            hint += " It includes the first run."
         raise TypeError(f"{what} {option}. {hint}")

@@ -202,8 +202,8 @@ class TaskOptions:
         if self.atomic and self.is_async:
             raise TypeError(
                 f"Task {self.name!r} is async, but atomic=True runs it inside a database "
-                "transaction, which Django offers to plain functions only. Make it a plain "
-                "function, or drop atomic=True."
+                "transaction, which Django only supports in synchronous code. Make it a "
+                "synchronous function, or drop atomic=True."
             )
         for option in ("retry_on", "discard_on"):
             for kind in getattr(self, option):
@@ -320,8 +320,7 @@ def check_priority(value: int) -> int:
         raise TypeError(f"priority must be an int, not {type(value).__name__}.")
     if not LOWEST_PRIORITY <= value <= HIGHEST_PRIORITY:
         raise ValueError(
-            f"priority must lie between {LOWEST_PRIORITY} and {HIGHEST_PRIORITY}, "
-            f"not {value}."
+            f"priority must be between {LOWEST_PRIORITY} and {HIGHEST_PRIORITY}, not {value}."
         )
     return value
 

@@ -90,7 +90,7 @@ def _two(known: TaskOptions, options: TaskOptions) -> str:
     one, other = _identity(known), _identity(options)
     if one != other:
         return f"{one} and {other}"
-    text = f"{one}, made twice"
+    text = f"{one}, defined twice"
     places = [at.place for at in (known, options) if at.place.module]
     if len({place.module for place in places}) > 1:
         text += ", in " + " and ".join(f"{at.module}:{at.line}" for at in places)

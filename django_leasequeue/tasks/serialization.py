@@ -103,7 +103,7 @@ def try_dump_result(value: Any, max_bytes: int) -> tuple[str | None, str | None]
 
 
 def _refuse_constant(name: str) -> None:
-    raise ValueError(f"The text holds {name}, which JSON does not know.")
+    raise ValueError(f"The text holds {name}, which is not valid in JSON.")
 
 
 _encode = json.JSONEncoder(
@@ -182,18 +182,18 @@ def _check_scalar(value: Any, kind: type, integers: range | None) -> int:
     if kind is str or kind is SafeString:
         broken = breaks_databases(value)
         if broken:
-            raise ValueError(f"holds {broken}, which not every database stores.")
+            raise ValueError(f"holds {broken}, which some databases can't store.")
         return len(value) + 2
     if kind is int:
         if not -_TOO_LONG < value < _TOO_LONG:
             raise ValueError(f"is a number of more than {MAX_DIGITS:,} digits.")
         if integers is not None and value not in integers:
             raise ValueError(
-                "is an integer that not every database keeps as JSON: pass it as text."
+                "is an integer that some databases can't store in JSON: pass it as a string."
             )
     elif kind is float:
         if not math.isfinite(value):
-            raise ValueError(f"is {value}, which JSON does not know.")
+            raise ValueError(f"is {value}, which is not valid in JSON.")
     elif value is not None and kind is not bool:
         raise TypeError(f"is {describe_type(kind)}: {suggestion_for(kind)}.")
     return 1
@@ -205,12 +205,11 @@ def _check_keys(container: dict[str, Any], convert: bool) -> int:
     for key in container:
         kind = _converted(type(key)) if convert else type(key)
         if kind is not str and kind is not SafeString:
-            raise TypeError(f"has a key {describe_type(kind)}: the keys must be text.")
+            raise TypeError(f"has a key {describe_type(kind)}: keys must be strings.")
         broken = breaks_databases(key)
         if broken:
             raise ValueError(
-                f"has the key {_shown(key)} with {broken}, "
-                "which not every database stores."
+                f"has the key {_shown(key)} with {broken}, which some databases can't store."
             )
         size += len(key) + 3
     return size
@@ -230,7 +229,7 @@ def _too_deep(place: _Place) -> str:
     above = place.parent
     while above:
         if above.container == place.container:
-            return "refers to itself."
+            return "contains a circular reference."
         above = above.parent
     return f"is nested deeper than {MAX_DEPTH} levels."
 
@@ -337,7 +336,7 @@ def suggestion_for(kind: type) -> str:
 def describe_type(kind: type) -> str:
     """Return "of type Order", or a better description of lazy texts."""
     if issubclass(kind, Promise):
-        return "a lazy text"
+        return "a lazy string"
     return f"of type {kind.__qualname__}"
 
 
@@ -355,15 +354,15 @@ _HINTS = (
     (PurePath, "use str(value)"),
     ((datetime.datetime, datetime.date, datetime.time), "use value.isoformat()"),
     (datetime.timedelta, "use value.total_seconds()"),
-    ((bytes, bytearray, memoryview), "use text, for example value.hex()"),
+    ((bytes, bytearray, memoryview), "use a string, for example value.hex()"),
     (tuple, "use list(value); JSON has no tuples, so it would arrive as a list"),
     ((set, frozenset, Set), "use sorted(value)"),
     (BaseException, "use str(value)"),
-    (str, "use a plain str; it would not arrive as its own type"),
-    (int, "use int(value); it would not arrive as its own type"),
-    (float, "use float(value); it would not arrive as its own type"),
-    (list, "use list(value); it would not arrive as its own type"),
-    (dict, "use dict(value); it would not arrive as its own type"),
+    (str, "use a plain str; JSON would not preserve its type"),
+    (int, "use int(value); JSON would not preserve its type"),
+    (float, "use float(value); JSON would not preserve its type"),
+    (list, "use list(value); JSON would not preserve its type"),
+    (dict, "use dict(value); JSON would not preserve its type"),
 )
 
 _OTHERWISE = "use only None, bool, int, float, str, list, and dict with str keys"

@@ -393,7 +393,7 @@ def log_lost(job: ClaimedJob, outcome: Outcome, holder: str | None, why: str) ->
     """Write the line for an outcome that was refused because the lease is another's."""
     text = (
         ': this run ended as "%s", but its outcome is discarded, since %s. %s ran it; the '
-        "row is left as %s has it."
+        "row is left as %s wrote it."
     )
     words = word_for(outcome), why, job.worker, holder or "nobody"
     log_about(logger.warning, job, text, *words, outcome=LOST, holder=holder)

@@ -164,7 +164,7 @@ def test_a_dedup_id_is_given_as_to_a_dispatch(admin_client):
         ({"options": '{"delay": 60}'}, "no option &#x27;delay&#x27;"),
         ({"options": '{"meta": 5}'}, "meta must be a dict"),
         ({"options": '{"dedup": []}'}, "dedup id must be"),
-        ({"options": '{"priority": 1000}'}, "priority must lie"),
+        ({"options": '{"priority": 1000}'}, "priority must be"),
         ({"cap": "0"}, "cap must be 1 to 1,000, not 0."),
         ({"cap": "5000"}, "cap must be 1 to 1,000, not 5000."),
         (

@@ -295,9 +295,13 @@ def test_arguments_that_are_not_json(way):
         (
             {(1, 2): 3},
             TypeError,
-            "kwargs.one has a key of type tuple: the keys must be ",
+            "kwargs.one has a key of type tuple: keys must be ",
         ),
-        (b"\xff", ValueError, "kwargs.one is of type bytes: use text, for example "),
+        (
+            b"\xff",
+            ValueError,
+            "kwargs.one is of type bytes: use a string, for example ",
+        ),
     ],
 )
 def test_where_in_an_argument_and_what_to_do(value, kind, told):

@@ -52,7 +52,7 @@ def test_e402_options_that_do_not_exist(found):
     )
     assert (id, hint) == ("E402", "Did you mean 'max_attempts'?")
     assert message == "TASKS['jobs']['OPTIONS'] has the unknown key 'max_attempt'."
-    assert other.startswith("There are atomic, ") and "database" in other
+    assert other.startswith("Valid choices are atomic, ") and "database" in other
     assert told(found(OPTIONS=[]))[0][0] == "E402"
 
 

@@ -154,7 +154,7 @@ def test_what_the_function_says_of_itself():
 
 def test_what_has_no_name_of_its_own():
     """A partial becomes a task under the name that it is given."""
-    with pytest.raises(TypeError, match=r"so @task needs one: name='shop\.send'"):
+    with pytest.raises(TypeError, match=r"pass one to @task: name='shop\.send'"):
         task(partial(add, 1))
     plus_one = task(name="plus_one")(partial(add.__wrapped__, 1))
     assert (plus_one(2), str(plus_one.options.signature)) == (3, "(b)")
@@ -222,7 +222,9 @@ def test_using_leaves_the_task_alone():
 
 
 def test_a_misspelt_option_is_told_with_the_one_that_was_meant():
-    with pytest.raises(TypeError, match=r"@task has no option takes. There are ali"):
+    with pytest.raises(
+        TypeError, match=r"@task has no option takes. Valid choices are ali"
+    ):
         task(takes=3)
     with pytest.raises(TypeError, match=r"no option max_atempts. Did you mean"):
         task(max_atempts=3)
@@ -234,13 +236,15 @@ def test_a_misspelt_option_is_told_with_the_one_that_was_meant():
 
 def test_an_option_of_other_queues_is_told_by_its_name_here():
     """By the spelling, `max_retries` would be `max_recoveries`, which retries nothing."""
-    with pytest.raises(TypeError, match=r"Did you mean 'max_attempts'\? It counts the"):
+    with pytest.raises(
+        TypeError, match=r"Did you mean 'max_attempts'\? It includes the"
+    ):
         task(max_retries=3)
     with pytest.raises(TypeError, match=r"Did you mean 'takes_context'\?$"):
         task(bind=True)
     with pytest.raises(TypeError, match=r"Did you mean 'delay'\?$"):
         add.using(countdown=3)
-    with pytest.raises(TypeError, match=r"no option countdown. There are ali"):
+    with pytest.raises(TypeError, match=r"no option countdown. Valid choices are ali"):
         task(countdown=3)
 
 

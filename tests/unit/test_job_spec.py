@@ -224,7 +224,7 @@ def test_values_that_some_database_would_refuse(value, word):
 def test_integers_that_a_json_column_changes(number):
     """MySQL reads 2**64 back as a float; a job's arguments are text, and keep it."""
     told = refused(ValueError, meta={"a": [1, {"b": number}]})
-    assert told.startswith("meta.a[1].b is an integer that not every database keeps")
+    assert told.startswith("meta.a[1].b is an integer that some databases can't")
     prepared(number, meta={"a": [2**64 - 1, -(2**63)]})
 
 

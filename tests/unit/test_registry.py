@@ -152,7 +152,7 @@ def test_functions_that_are_called_alike_in_two_modules(module, tmp_path):
         source = f"from wrapped import *\n@task\n@timed\ndef {name}(): ...\n"
         (tmp_path / f"{name}.py").write_text(source)
     cards = importlib.import_module("cards")
-    with pytest.raises(ValueError, match="made twice, in cards:2 and mails:2"):
+    with pytest.raises(ValueError, match="defined twice, in cards:2 and mails:2"):
         importlib.import_module("mails")
     assert importlib.reload(cards).cards.options is registry.get(cards.cards.name)
 

@@ -130,7 +130,7 @@ FOREIGN = [
     ({1, 2}, "of type set: use sorted"),
     (frozenset(), "of type frozenset: use sorted"),
     ({}.keys(), "of type dict_keys: use sorted"),
-    (b"abc", "of type bytes: use text"),
+    (b"abc", "of type bytes: use a string"),
     (uuid.UUID(int=7), "of type UUID: use str"),
     (datetime.date(2026, 1, 2), "of type date: use value.isoformat"),
     (
@@ -142,7 +142,7 @@ FOREIGN = [
     (Decimal("1.10"), "of type Decimal: use str"),
     (fractions.Fraction(1, 3), "of type Fraction: use only None, bool, int"),
     (pathlib.Path("a"), "of type PosixPath: use str"),
-    (gettext_lazy("Pending"), "a lazy text: use str"),
+    (gettext_lazy("Pending"), "a lazy string: use str"),
     (
         SimpleLazyObject(lambda: pytest.fail("looked at")),
         "SimpleLazyObject: use the id",
@@ -219,7 +219,7 @@ def test_the_first_fault_is_told():
 def test_case_115_keys_that_would_become_text_are_refused(value):
     """No key arrives as another type than it was dispatched with."""
     with pytest.raises(
-        TypeError, match=r"has a key of type .*: the keys must be text\.$"
+        TypeError, match=r"has a key of type .*: keys must be strings\.$"
     ):
         dump(value, what="kwargs", max_bytes=MIB)
 
@@ -270,7 +270,9 @@ def test_case_118_four_byte_characters_are_stored_as_ascii():
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), float("-inf")])
 def test_numbers_that_are_none_are_refused(value):
     """NaN and the infinities have no JSON."""
-    with pytest.raises(ValueError, match=r"^args\[0\] is -?(nan|inf), which JSON"):
+    with pytest.raises(
+        ValueError, match=r"^args\[0\] is -?(nan|inf), which is not valid"
+    ):
         dump([value], what="args", max_bytes=MIB)
 
 
@@ -329,7 +331,7 @@ def test_a_value_that_holds_itself_is_told():
     """A circle is no nesting."""
     circle = {"a": [1]}
     circle["a"].append(circle)
-    with pytest.raises(ValueError, match=r"refers to itself\.$"):
+    with pytest.raises(ValueError, match=r"contains a circular reference\.$"):
         dump({"x": circle}, what="kwargs", max_bytes=MIB)
     shared = [1]
     assert dump([shared, shared], what="args", max_bytes=MIB) == "[[1],[1]]"

@@ -134,7 +134,7 @@ def test_names_that_are_none(name, error):
     ("value", "why"),
     [
         ({"at": object()}, r"step 'a'\.at is of type object"),
-        (float("nan"), "JSON does not know"),
+        (float("nan"), "not valid in JSON"),
         ("x" * 2**20, "longer than the 1,048,576 bytes"),
     ],
 )
