@@ -24,9 +24,9 @@ from django_leasequeue.parsing import check_day_and_month, check_local_time
 from django_leasequeue.schedules import editing, firing
 from django_leasequeue.schedules.cron import CRON
 from django_leasequeue.schedules.declarations import digest_of
-from django_leasequeue.schedules.recurrence import LONGEST_SCHEDULE, Recurrence
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.errors import message_of
+from django_leasequeue.tasks.recurrence import LONGEST_SCHEDULE, Recurrence
 
 # The columns that the user decides, in the form's order.
 FIELDS = (

@@ -26,7 +26,7 @@ from django_leasequeue.management.terminal import system_user, told
 from django_leasequeue.models import Schedule
 from django_leasequeue.models.schedule import ScheduleQuerySet
 from django_leasequeue.schedules.cron import CRON
-from django_leasequeue.schedules.recurrence import cron, every
+from django_leasequeue.tasks.recurrence import cron, every
 from django_leasequeue.worker.log import plural
 
 HELP = "List schedules with their ticks and problems, or put, pause, resume, run or remove one."

@@ -26,7 +26,11 @@ from django_leasequeue.schedules import editing, firing
 from django_leasequeue.schedules.cron import CRON, EVERY, Ticks
 from django_leasequeue.schedules.cron import make_ticks as _make_ticks
 from django_leasequeue.schedules.editing import ADMIN, CODE
-from django_leasequeue.schedules.recurrence import (
+from django_leasequeue.schedules.warnings import schedule_warnings
+from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.job_spec import TaskLike
+from django_leasequeue.tasks.options import LONGEST_NAME
+from django_leasequeue.tasks.recurrence import (
     ALL,
     ALLOW,
     CAP,
@@ -37,10 +41,6 @@ from django_leasequeue.schedules.recurrence import (
     SKIP,
     Recurrence,
 )
-from django_leasequeue.schedules.warnings import schedule_warnings
-from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.job_spec import TaskLike
-from django_leasequeue.tasks.options import LONGEST_NAME
 
 logger = PackageLogger("django_leasequeue.jobs")
 

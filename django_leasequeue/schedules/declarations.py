@@ -38,10 +38,10 @@ from django_leasequeue.models.schedule import (
 )
 from django_leasequeue.schedules import editing, firing, renames
 from django_leasequeue.schedules.editing import CODE
-from django_leasequeue.schedules.recurrence import Recurrence
 from django_leasequeue.schedules.renames import COMPARED, compared_values
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.recurrence import Recurrence
 
 if TYPE_CHECKING:
     from django_leasequeue.schedules.firing import TimedSchedule

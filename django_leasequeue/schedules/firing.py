@@ -22,7 +22,6 @@ from django_leasequeue.exceptions import DedupConflict
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import dispatch, duplicates
 from django_leasequeue.jobs.queues import fitting
-from django_leasequeue.schedules.recurrence import SKIP, Due, due
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.errors import clean_text
 from django_leasequeue.tasks.job_spec import (
@@ -32,6 +31,7 @@ from django_leasequeue.tasks.job_spec import (
     PreparedJob,
     prepare_job,
 )
+from django_leasequeue.tasks.recurrence import SKIP, Due, due
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Schedule

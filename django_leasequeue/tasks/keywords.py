@@ -14,8 +14,8 @@ from django_leasequeue.clock import Duration, Expires, Timeout
 from django_leasequeue.concurrency import Concurrencies, Rates
 from django_leasequeue.dedup import Dedup
 from django_leasequeue.hooks import Callback
-from django_leasequeue.schedules.recurrence import Recurrence
 from django_leasequeue.tasks.job_spec import OPTIONS, After, JobSpec
+from django_leasequeue.tasks.recurrence import Recurrence
 
 Exceptions = type[BaseException] | Sequence[type[BaseException]]
 Function = TypeVar("Function", bound=Callable[..., Any])

@@ -38,7 +38,7 @@ from django_leasequeue.dedup import (
 )
 from django_leasequeue.hooks import CALLBACKS, Callback, check_callback
 from django_leasequeue.outcomes import Outcome
-from django_leasequeue.schedules.recurrence import Recurrence
+from django_leasequeue.tasks.recurrence import Recurrence
 from django_leasequeue.tasks.redaction import Redact, Redaction, as_redact
 from django_leasequeue.user_code import Place
 

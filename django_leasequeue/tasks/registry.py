@@ -21,8 +21,8 @@ from django_leasequeue import user_code
 from django_leasequeue.conf import conf
 from django_leasequeue.conf.settings import Rules
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
-from django_leasequeue.schedules.recurrence import Recurrence
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.recurrence import Recurrence
 from django_leasequeue.tasks.redaction import CLOSED, Redaction
 from django_leasequeue.user_code import without_exit
 

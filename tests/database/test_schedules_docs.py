@@ -10,9 +10,9 @@ from django.core.management import call_command
 from django_leasequeue import cron, every
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.schedules import declare, lines
-from django_leasequeue.schedules.recurrence import Recurrence
 from django_leasequeue.signals import before_schedule
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.recurrence import Recurrence
 from tests.support import documents
 from tests.support.processes import ROOT
 from tests.support.scheduling import HALF, STEP, a_schedule, nth, tick

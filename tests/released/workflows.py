@@ -10,9 +10,13 @@ from django.db.models import F, QuerySet
 
 from django_leasequeue import Group, Rate, every
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import scheduled
 from django_leasequeue.models import Job, Schedule
 from tests.released.tasks import follow, note
+
+try:
+    from django_leasequeue.schedules.firing import make_due_jobs
+except ImportError:  # 0.2.0.dev0
+    from django_leasequeue.jobs.scheduled import make_due_jobs
 
 RATE = Rate("api", 2, per=3600)
 
@@ -76,4 +80,4 @@ def dispatch_more(path, version):
 
 def fire_schedules():
     for pk in Schedule.objects.values_list("pk", flat=True):
-        scheduled.make_due_jobs(QuerySet(Schedule), QuerySet(Job), pk)
+        make_due_jobs(QuerySet(Schedule), QuerySet(Job), pk)

@@ -18,8 +18,8 @@ from django_leasequeue.schedules.cron import (
     find_zone,
     make_ticks,
 )
-from django_leasequeue.schedules.recurrence import Recurrence, due
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.recurrence import Recurrence, due
 from tests.support.job_rows import temporary_task
 from tests.tasks import add
 

@@ -1,6 +1,7 @@
 """A program that was written against a release works with this version."""
 
 import json
+import pkgutil
 
 import django
 import pytest
@@ -14,6 +15,25 @@ RELEASES = sorted((ROOT / "tests/released").glob("*.json"))
 @pytest.fixture(scope="module")
 def now():
     return taken()
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "backoff.Exponential",
+        "clock.Inherit",
+        "concurrency.Concurrency",
+        "concurrency.Rate",
+        "dedup.Dedup",
+        "tasks.job_spec.Group",
+        "tasks.recurrence.Recurrence",
+    ],
+)
+def test_pickled_option_classes_keep_their_module(path):
+    """A pickled TaskResult contains its task's options, and another release may load it."""
+    path = f"django_leasequeue.{path}"
+    cls = pkgutil.resolve_name(path)
+    assert f"{cls.__module__}.{cls.__name__}" == path
 
 
 def lost(promised, found, place=""):
