@@ -20,12 +20,7 @@ from django.db.models import QuerySet
 from django_leasequeue import db
 from django_leasequeue.clock import Duration
 from django_leasequeue.concurrency import lines, slots
-from django_leasequeue.dedup import (
-    DispatchOutcome,
-    check_flag,
-    check_whole,
-    expired,
-)
+from django_leasequeue.dedup import DispatchOutcome, expired
 from django_leasequeue.exceptions import WaitTimeout
 from django_leasequeue.jobs import (
     cancel,
@@ -69,6 +64,7 @@ from django_leasequeue.tasks.keywords import (
     unexpected_option_error,
 )
 from django_leasequeue.tasks.series import prepare_batch
+from django_leasequeue.validation import check_flag, check_whole
 from django_leasequeue.workflows import groups
 from django_leasequeue.workflows.after import prepare_followers
 

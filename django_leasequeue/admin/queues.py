@@ -28,10 +28,10 @@ from django_leasequeue.admin.base import (
 )
 from django_leasequeue.admin.display import group
 from django_leasequeue.db.bounded_reads import distinct
-from django_leasequeue.dedup import LONGEST_QUEUE, check_queue
 from django_leasequeue.jobs.queues import declared_queues, unknown_queues
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.tasks import registry
+from django_leasequeue.validation import LONGEST_QUEUE, check_queue
 
 _times = partial(display.columns, Queue, clock.local_time)
 

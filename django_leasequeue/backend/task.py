@@ -14,11 +14,11 @@ from django.tasks import Task
 from django.tasks.exceptions import InvalidTask
 
 from django_leasequeue.clock import INHERIT, check_time_limit
-from django_leasequeue.dedup import check_queue
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import OPTIONS, when_expired
 from django_leasequeue.tasks.options import TaskAdapter, TaskOptions
 from django_leasequeue.user_code import Place
+from django_leasequeue.validation import check_queue
 
 # Options of a dispatch that a task doesn't have, and that enqueue() passes on unchanged. Django has
 # `run_after` in place of `delay` and `run_at`.

@@ -17,7 +17,7 @@ from string import Formatter
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar, cast
 
 from django_leasequeue.clock import Duration, seconds
-from django_leasequeue.dedup import LARGEST, check_text, check_whole
+from django_leasequeue.validation import LARGEST, check_text, check_whole
 
 LONGEST_KEY = 255
 # Concurrency keys, and rates, of one task, dispatch or queue. A claim locks a row for each.

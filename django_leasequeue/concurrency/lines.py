@@ -31,9 +31,9 @@ from django_leasequeue.claim_order import claim_sort_key
 from django_leasequeue.concurrency import Limit, read_limits, slots
 from django_leasequeue.concurrency.slots import RERUN_FOR, lines_of
 from django_leasequeue.concurrency.window import SECOND, Window, to_datetime, to_micros
-from django_leasequeue.dedup import LARGEST
 from django_leasequeue.fields import NOW
 from django_leasequeue.states import Blocked, Status
+from django_leasequeue.validation import LARGEST
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

@@ -23,7 +23,7 @@ from django_leasequeue.conf.settings import (
     Rules,
     WrongSetting,
 )
-from django_leasequeue.dedup import check_queue
+from django_leasequeue.validation import check_queue
 
 T = TypeVar("T")
 

@@ -17,8 +17,8 @@ from django_leasequeue import backoff, db
 from django_leasequeue.backoff import Exponential
 from django_leasequeue.clock import seconds
 from django_leasequeue.concurrency import MOST_LIMITS, SHORTEST_WINDOW
-from django_leasequeue.dedup import LARGEST
 from django_leasequeue.states import FINAL, Status
+from django_leasequeue.validation import LARGEST
 
 # More than any installation needs. A process takes some 50 MB, a thread a stack and one of the
 # system's thread ids, a coroutine some kilobytes.

@@ -27,7 +27,7 @@ from django_leasequeue.concurrency import (
     slots,
 )
 from django_leasequeue.conf import conf
-from django_leasequeue.dedup import Dedup, check_queue, check_whole
+from django_leasequeue.dedup import Dedup
 from django_leasequeue.exceptions import LeaseQueueError
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import dedup_takeover, row_updates
@@ -45,6 +45,7 @@ from django_leasequeue.tasks.job_spec import (
     when_due,
 )
 from django_leasequeue.tasks.options import check_priority
+from django_leasequeue.validation import check_queue, check_whole
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

@@ -10,8 +10,8 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import connections, router
 
 from django_leasequeue import parsing
-from django_leasequeue.dedup import check_flag, check_queue
 from django_leasequeue.models import Job
+from django_leasequeue.validation import check_flag, check_queue
 
 T = TypeVar("T")
 

@@ -18,7 +18,7 @@ from django_leasequeue.claim_order import CLAIM_ORDER, LANE_ORDER
 from django_leasequeue.clock import Duration
 from django_leasequeue.concurrency import LONGEST_KEY
 from django_leasequeue.db import PartialIndex, PartialUnique
-from django_leasequeue.dedup import LONGEST_QUEUE, MAX_LENGTH
+from django_leasequeue.dedup import MAX_LENGTH
 from django_leasequeue.fields import (
     ExactCharField,
     JSONTextField,
@@ -34,6 +34,7 @@ from django_leasequeue.managers import JobManager, JobQuerySet, alters_data
 from django_leasequeue.states import FINAL, GROUP_WAITS, Blocked, Status
 from django_leasequeue.tasks.job_spec import LONGEST_GROUP, LONGEST_ORIGIN
 from django_leasequeue.tasks.options import LONGEST_NAME
+from django_leasequeue.validation import LONGEST_QUEUE
 
 if TYPE_CHECKING:
     from django.db.models.fields.related_descriptors import RelatedManager

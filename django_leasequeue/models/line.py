@@ -3,8 +3,8 @@
 from django.db import models
 
 from django_leasequeue.concurrency import LONGEST_KEY
-from django_leasequeue.dedup import LONGEST_QUEUE
 from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeField
+from django_leasequeue.validation import LONGEST_QUEUE
 
 
 class WaitingLine(models.Model):

@@ -11,7 +11,6 @@ from django.db import models
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
-from django_leasequeue.dedup import check_text
 from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeField
 from django_leasequeue.loggers import PackageLogger
 from django_leasequeue.managers import (
@@ -41,6 +40,7 @@ from django_leasequeue.tasks.recurrence import (
     SKIP,
     Recurrence,
 )
+from django_leasequeue.validation import check_text
 
 logger = PackageLogger("django_leasequeue.jobs")
 

@@ -16,7 +16,6 @@ from django.db.models import Case, F, OuterRef, Q, QuerySet, Subquery, When
 
 from django_leasequeue import db
 from django_leasequeue.claim_order import CLAIM_ORDER, LANE_ORDER
-from django_leasequeue.dedup import as_names
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs.queues import accepts
 from django_leasequeue.models import Job, Queue, Schedule, Worker
@@ -25,6 +24,7 @@ from django_leasequeue.models.worker import LIVE_FOR, worker_state
 from django_leasequeue.monitoring.trends import AsDict, Failures, look_at_failures
 from django_leasequeue.schedules import firing
 from django_leasequeue.states import GROUP_WAITS, Blocked, Status
+from django_leasequeue.validation import as_names
 
 if TYPE_CHECKING:
     from django_leasequeue.schedules.firing import TimedSchedule

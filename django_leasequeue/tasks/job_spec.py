@@ -34,13 +34,7 @@ from django_leasequeue.concurrency import (
     of_queue,
 )
 from django_leasequeue.conf import conf
-from django_leasequeue.dedup import (
-    Dedup,
-    as_dedup,
-    check_queue,
-    check_text,
-    check_whole,
-)
+from django_leasequeue.dedup import Dedup, as_dedup
 from django_leasequeue.fields import UTCDateTimeField
 from django_leasequeue.tasks import registry, serialization
 from django_leasequeue.tasks.errors import clean_text
@@ -49,6 +43,7 @@ from django_leasequeue.tasks.options import (
     TaskOptions,
     check_priority,
 )
+from django_leasequeue.validation import check_queue, check_text, check_whole
 
 if TYPE_CHECKING:
     from django.db.models import QuerySet

@@ -28,19 +28,18 @@ from django_leasequeue.concurrency import (
 )
 from django_leasequeue.conf import conf
 from django_leasequeue.conf.settings import read as read_retention
-from django_leasequeue.dedup import (
-    Dedup,
-    as_dedup,
-    check_flag,
-    check_queue,
-    check_text,
-    check_whole,
-)
+from django_leasequeue.dedup import Dedup, as_dedup
 from django_leasequeue.hooks import CALLBACKS, Callback, check_callback
 from django_leasequeue.outcomes import Outcome
 from django_leasequeue.tasks.recurrence import Recurrence
 from django_leasequeue.tasks.redaction import Redact, Redaction, as_redact
 from django_leasequeue.user_code import Place
+from django_leasequeue.validation import (
+    check_flag,
+    check_queue,
+    check_text,
+    check_whole,
+)
 
 if TYPE_CHECKING:
     from django_leasequeue.jobs.claimed_job import ClaimedJob

@@ -20,9 +20,10 @@ from django_leasequeue.concurrency import (
     as_rates,
     from_json,
 )
-from django_leasequeue.dedup import LARGEST, Dedup, as_dedup, check_text, check_whole
+from django_leasequeue.dedup import Dedup, as_dedup
 from django_leasequeue.schedules.cron import CRON, EVERY, Ticks, make_ticks
 from django_leasequeue.tasks import serialization
+from django_leasequeue.validation import LARGEST, check_text, check_whole
 
 LONGEST_SCHEDULE = 255
 LONGEST_EXPRESSION = 255

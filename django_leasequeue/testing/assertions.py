@@ -10,7 +10,6 @@ from django.core import mail
 from django.db import connections, models, router
 from django.test import TestCase
 
-from django_leasequeue.dedup import as_names, check_flag, check_whole
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.wait import result_of
 from django_leasequeue.models import Job
@@ -18,6 +17,7 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.testing.faults import simulate_crash
 from django_leasequeue.testing.run_jobs import InlineWorker
+from django_leasequeue.validation import as_names, check_flag, check_whole
 
 
 class Captured(list[Job]):

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from django_leasequeue.dedup import check_whole
 from django_leasequeue.tasks import registry
+from django_leasequeue.validation import check_whole
 
 # Points of a run at which a fault can happen, beside the names of steps.
 START, RUN = "start", "run"

@@ -23,7 +23,6 @@ from django.utils import timezone, translation
 
 from django_leasequeue.clock import Duration, now, seconds
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.dedup import check_flag
 from django_leasequeue.exceptions import JobFailed, UnknownTask
 from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.claimed_job import ClaimedJob, own_row
@@ -42,6 +41,7 @@ from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import faults
 from django_leasequeue.testing.clock import Clock, moving_clock
+from django_leasequeue.validation import check_flag
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.run import atomic, callbacks, runner

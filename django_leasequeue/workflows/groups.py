@@ -22,10 +22,10 @@ from django.db import connections
 from django.db.models import Count, Max, Min, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.dedup import check_text
 from django_leasequeue.jobs.row_updates import unblocked
 from django_leasequeue.states import FINAL, GROUP_WAITS, Blocked, Status
 from django_leasequeue.tasks.job_spec import LONGEST_GROUP
+from django_leasequeue.validation import check_text
 from django_leasequeue.workflows import dependencies, followers
 from django_leasequeue.workflows.dependencies import FOLLOWERS, UNFINISHED, waits
 from django_leasequeue.workflows.followers import Backlog

@@ -5,7 +5,8 @@ from datetime import timedelta
 import pytest
 
 from django_leasequeue import Dedup
-from django_leasequeue.dedup import MAX_LENGTH, check_text
+from django_leasequeue.dedup import MAX_LENGTH
+from django_leasequeue.validation import check_text
 
 
 @pytest.mark.parametrize(
