@@ -17,6 +17,7 @@ from django.db.models.functions import Left
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_leasequeue import origins
 from django_leasequeue.clock import local_time, span, with_isoformat
 from django_leasequeue.conf import conf
 from django_leasequeue.fields import NOW
@@ -28,8 +29,7 @@ from django_leasequeue.jobs.causes import (
     last_error,
 )
 from django_leasequeue.states import Status
-from django_leasequeue.tasks import job_spec
-from django_leasequeue.tasks.errors import clean_text
+from django_leasequeue.storable_text import clean_text
 from django_leasequeue.tasks.redaction import Redaction
 
 if TYPE_CHECKING:
@@ -224,7 +224,7 @@ def _expired(at: datetime | None) -> Event:
 
 def _dispatched(job: Job) -> Event:
     by, schedule, tick = job.dispatched_by, job.schedule, job.tick
-    data = {"by": by, "job": job_spec.job_of(by), "schedule": schedule, "tick": tick}
+    data = {"by": by, "job": origins.job_of(by), "schedule": schedule, "tick": tick}
     words = {"by": by, "schedule": schedule, "tick": tick and local_time(tick)}
     if schedule is None:
         sentence = _("Dispatched by %(by)s.") if by else _("Dispatched.")

@@ -5,7 +5,7 @@ from typing import Any
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 from django.utils.functional import LazyObject, empty
 
-from django_leasequeue.tasks import job_spec
+from django_leasequeue import origins
 
 
 class DispatchedByMiddleware:
@@ -28,11 +28,11 @@ class DispatchedByMiddleware:
         """See Django's documentation of middleware."""
         if self.is_async:
             return self._acall(request)
-        with job_spec.dispatched_by(lambda: of_request(request)):
+        with origins.dispatched_by(lambda: of_request(request)):
             return self.get_response(request)
 
     async def _acall(self, request: Any) -> Any:
-        with job_spec.dispatched_by(lambda: of_request(request)):
+        with origins.dispatched_by(lambda: of_request(request)):
             return await self.get_response(request)
 
 

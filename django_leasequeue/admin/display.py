@@ -25,8 +25,8 @@ from django_leasequeue.jobs.causes import Cause, Kind, first_line, in_short
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.schedules.cron import EVERY
 from django_leasequeue.states import Status
+from django_leasequeue.storable_text import clean_text
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.errors import clean_text
 from django_leasequeue.tasks.redaction import HIDDEN, arguments
 
 # Characters of a JSON value on a page. All that a dispatch takes by default is a mebibyte;

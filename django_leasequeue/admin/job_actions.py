@@ -52,8 +52,8 @@ from django_leasequeue.admin.job_search import LARGEST_ID
 from django_leasequeue.jobs import retry
 from django_leasequeue.jobs.actions import batches
 from django_leasequeue.models import Job
+from django_leasequeue.origins import dispatched_by
 from django_leasequeue.states import Status
-from django_leasequeue.tasks.job_spec import dispatched_by
 from django_leasequeue.workflows import followers
 
 logger = logging.getLogger("django_leasequeue.admin")

@@ -20,7 +20,7 @@ from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from django_leasequeue import history
+from django_leasequeue import history, origins
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import JobRow
 from django_leasequeue.admin.display import EMPTY, json_text, pretty, sentence
@@ -38,7 +38,6 @@ from django_leasequeue.jobs.obstacles import (
 )
 from django_leasequeue.models import GroupWait, Job, Queue, Step, Worker
 from django_leasequeue.states import FINAL, Status
-from django_leasequeue.tasks import job_spec
 from django_leasequeue.workflows import dependencies
 
 # What the template has a place for; anything else is shown as JSON, since other programs may have
@@ -222,7 +221,7 @@ def related_jobs(job: Job, site: str) -> str:
 
 
 def _parent(job: Job, site: str) -> Iterator[tuple[str, Any]]:
-    parent = job_spec.job_of(job.dispatched_by)
+    parent = origins.job_of(job.dispatched_by)
     if parent is not None:
         yield _("dispatched by"), _jobs([parent], site)
     elif job.dispatched_by:

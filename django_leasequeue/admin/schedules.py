@@ -27,13 +27,13 @@ from django_leasequeue.admin.display import group
 from django_leasequeue.admin.schedule_form import FIELDS, ScheduleForm
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.models.schedule import ScheduleQuerySet
+from django_leasequeue.origins import dispatched_by
 from django_leasequeue.schedules import firing
 from django_leasequeue.schedules.declarations import is_declared
 from django_leasequeue.schedules.editing import CODE
 from django_leasequeue.schedules.listing import preview
 from django_leasequeue.schedules.warnings import schedule_warnings
 from django_leasequeue.tasks.errors import message_of
-from django_leasequeue.tasks.job_spec import dispatched_by
 
 # Firings and jobs that are shown.
 FIRINGS, JOBS = 20, 10

@@ -17,9 +17,9 @@ from django.core.exceptions import ImproperlyConfigured, ObjectDoesNotExist
 from django.core.management import find_commands, get_commands
 from django.db import Error as DatabaseError
 
+from django_leasequeue import storable_text
 from django_leasequeue.conf import conf
 from django_leasequeue.models import Job
-from django_leasequeue.tasks import errors
 from django_leasequeue.tasks.errors import message_of
 
 
@@ -109,5 +109,5 @@ def _is_of_database(error: BaseException | None) -> bool:
 
 def told(error: Exception) -> str:
     """Return the class and the message of an exception."""
-    text = errors.clean_text(message_of(error), 1_000)
+    text = storable_text.clean_text(message_of(error), 1_000)
     return f"{type(error).__name__}: {text}"

@@ -11,8 +11,8 @@ from django.db.models import Model, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.conf import conf, raw_queues
+from django_leasequeue.storable_text import clean_text
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.errors import clean_text
 from django_leasequeue.validation import check_queue
 
 if TYPE_CHECKING:

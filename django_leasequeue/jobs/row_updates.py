@@ -30,7 +30,7 @@ from django.db.models import (
 from django.db.models.functions import Coalesce, Concat, Right
 from django.db.models.sql.compiler import SQLCompiler
 
-from django_leasequeue import db
+from django_leasequeue import db, origins
 from django_leasequeue.conf import conf
 from django_leasequeue.fields import NOW, UTCDateTimeField
 from django_leasequeue.jobs.claimed_job import ClaimedJob
@@ -45,7 +45,6 @@ from django_leasequeue.outcomes import (
     Succeeded,
 )
 from django_leasequeue.states import GROUP_WAITS, NO_DEPENDENCY_WAIT, Blocked, Status
-from django_leasequeue.tasks import job_spec
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -506,7 +505,7 @@ def log_changes(using: str, **ids_by_change: Collection[int]) -> None:
     """Log a line for each job that was changed outside of a run, once that is committed."""
     if not logger.isEnabledFor(logging.INFO):
         return
-    by = job_spec.current_origin()
+    by = origins.current_origin()
 
     def write() -> None:
         for change, ids in ids_by_change.items():
@@ -520,14 +519,14 @@ def log_changes(using: str, **ids_by_change: Collection[int]) -> None:
 
 def event_by_user(kind: str, at: datetime, **facts: Any) -> dict[str, Any]:
     """Return event() with the origin of the present action, if it is known."""
-    return event(kind, at, by=job_spec.current_origin(), **facts)
+    return event(kind, at, by=origins.current_origin(), **facts)
 
 
 def events_by_user(
     kind: str, at: datetime, facts: dict[int, dict[str, Any]]
 ) -> dict[str, Any]:
     """Return event_by_user() for rows whose facts differ, by id; no other row may get it."""
-    by = job_spec.current_origin()
+    by = origins.current_origin()
     lines: dict[int, str | None] = {
         pk: _event_line(kind, at, {"by": by, **own}) for pk, own in facts.items()
     }

@@ -31,8 +31,9 @@ from django_leasequeue.jobs.identity import identity_of, same_job
 from django_leasequeue.jobs.row_updates import LONGEST_STEP
 from django_leasequeue.jobs.wait import result_of, timeout_error, wait_for
 from django_leasequeue.managers import JobManager, JobQuerySet, alters_data
+from django_leasequeue.origins import LONGEST_ORIGIN
 from django_leasequeue.states import FINAL, GROUP_WAITS, Blocked, Status
-from django_leasequeue.tasks.job_spec import LONGEST_GROUP, LONGEST_ORIGIN
+from django_leasequeue.tasks.job_spec import LONGEST_GROUP
 from django_leasequeue.tasks.options import LONGEST_NAME
 from django_leasequeue.validation import LONGEST_QUEUE
 

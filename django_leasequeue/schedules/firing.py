@@ -22,15 +22,10 @@ from django_leasequeue.exceptions import DedupConflict
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import dispatch, duplicates
 from django_leasequeue.jobs.queues import fitting
+from django_leasequeue.origins import LONGEST_ORIGIN
+from django_leasequeue.storable_text import clean_text
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.errors import clean_text
-from django_leasequeue.tasks.job_spec import (
-    LONGEST_ORIGIN,
-    DedupKey,
-    JobSpec,
-    PreparedJob,
-    prepare_job,
-)
+from django_leasequeue.tasks.job_spec import DedupKey, JobSpec, PreparedJob, prepare_job
 from django_leasequeue.tasks.recurrence import SKIP, Due, due
 
 if TYPE_CHECKING:

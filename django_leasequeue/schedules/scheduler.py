@@ -11,14 +11,13 @@ from typing import NamedTuple
 from django.db import Error, connections
 from django.db.models import QuerySet
 
-from django_leasequeue import clock, db, signals
+from django_leasequeue import clock, db, signals, storable_text
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.models.schedule import GONE_AFTER
 from django_leasequeue.schedules import firing
 from django_leasequeue.schedules.declarations import DECLARE_EVERY, Declared, Declarer
-from django_leasequeue.tasks import errors
 from django_leasequeue.tasks.errors import message_of
 from django_leasequeue.worker.database import DatabaseRetry, TimeLimit
 from django_leasequeue.worker.liveness import ProjectCode
@@ -217,7 +216,7 @@ class Scheduler(BackgroundThread):
 
     def _set_broken_aside(self, one: _Seen, error: BaseException) -> None:
         if not isinstance(error, UnknownTask):
-            text = errors.clean_text(message_of(error), 900)
+            text = storable_text.clean_text(message_of(error), 900)
             self._note(one, f"{type(error).__name__}: {text}")
         # Until then, a worker with newer code may know the task.
         elif -one.due_in > _UNKNOWN_AFTER.total_seconds():

@@ -1,13 +1,13 @@
 """What is stored and shown of exceptions: bounded text that every database takes."""
 
 import contextlib
-import json
-import re
 import traceback
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from types import CodeType, FunctionType, TracebackType
 from typing import Any
+
+from django_leasequeue.storable_text import clean_text
 
 # The longest texts, in characters and in bytes of ASCII JSON. Enough for a message that quotes its
 # SQL and for a traceback of a hundred frames; ten entries in one statement stay below half a
@@ -45,51 +45,6 @@ def describe_error(
     if started_at is not None:
         entry["started_at"] = started_at.astimezone(UTC).isoformat()
     return entry
-
-
-# PostgreSQL stores no NUL in text, and UTF-8 has no form for half of a surrogate pair.
-_UNSTORABLE = re.compile("[\0\ud800-\udfff]")
-_SURROGATE = re.compile("[\ud800-\udfff]")
-
-
-def breaks_databases(text: str) -> str | None:
-    """Return what a database would refuse in the text, such as "a NUL character"; else None."""
-    if "\0" in text:
-        return "a NUL character"
-    if not text.isascii() and _SURROGATE.search(text):
-        return "a lone surrogate"
-    return None
-
-
-def clean_text(text: str, max_chars: int, max_bytes: int | None = None) -> str:
-    """Return the text as a plain str that every database can store.
-
-    Characters that some database refuses become the replacement character. Text of more than
-    `max_chars` characters, or of more than `max_bytes` bytes as ASCII JSON, keeps its beginning
-    and its end, around a mark that says how many characters were cut.
-    """
-    text = str.__str__(text)  # a subclass may have its own idea of len() and slices
-    short = _cut(text, max_chars)
-    while max_bytes is not None and short and len(json.dumps(short)) > max_bytes:
-        max_chars = max_chars * 3 // 4
-        short = _cut(text, max_chars)
-    return short
-
-
-def _cut(text: str, max_chars: int) -> str:
-    if len(text) > max_chars:
-        room = max_chars - len(_mark(len(text)))
-        if room < 2:
-            text = text[:max_chars]
-        else:
-            head = room // 2
-            tail = room - head
-            text = text[:head] + _mark(len(text) - room) + text[-tail:]
-    return _UNSTORABLE.sub("\ufffd", text)
-
-
-def _mark(count: int) -> str:
-    return f"… ({count:,} characters cut) …"
 
 
 # A traceback as text of bounded length

@@ -28,7 +28,7 @@ from django.http import HttpRequest
 from django.utils.functional import LazyObject, Promise
 from django.utils.safestring import SafeString
 
-from django_leasequeue.tasks.errors import breaks_databases
+from django_leasequeue.storable_text import breaks_databases
 
 # Larger values are checked before they are encoded, since a small value may refer to one long text
 # thousands of times.

@@ -9,13 +9,13 @@ from typing import NamedTuple
 from django_leasequeue.clock import Inherit
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import Dedup
+from django_leasequeue.origins import current_origin
 from django_leasequeue.tasks import registry, serialization
 from django_leasequeue.tasks.job_spec import (
     NO_OPTIONS,
     Group,
     JobSpec,
     PreparedJob,
-    current_origin,
     dump_arguments,
     prepare_job,
 )

@@ -13,10 +13,11 @@ from django.apps import apps
 from django.db import router
 from django.db.models import QuerySet
 
+from django_leasequeue import storable_text
 from django_leasequeue.exceptions import JobCancelled, JobRunAborted, NoResult, Snooze
 from django_leasequeue.jobs.claimed_job import ClaimedJob, check_claim
 from django_leasequeue.outcomes import Outcome
-from django_leasequeue.tasks import errors, serialization
+from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.log import redactor
 from django_leasequeue.worker.run import transaction_renewal
@@ -222,7 +223,7 @@ class JobContext(DjangoContext):
         said = {
             "done": _plain_number(done),
             "total": _plain_number(total),
-            "text": errors.clean_text(text, _TEXT_BYTES, _TEXT_BYTES),
+            "text": storable_text.clean_text(text, _TEXT_BYTES, _TEXT_BYTES),
         }
         self.on_progress(
             serialization.dump(said, what="progress", max_bytes=_PROGRESS_BYTES)

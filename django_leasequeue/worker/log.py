@@ -30,6 +30,7 @@ from django_leasequeue.outcomes import (
     Snoozed,
     Succeeded,
 )
+from django_leasequeue.storable_text import clean_text
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.errors import (
     BECAUSE,
@@ -39,7 +40,6 @@ from django_leasequeue.tasks.errors import (
     LATEST_CAUSES,
     MESSAGE_CHARS,
     class_name,
-    clean_text,
     links_of,
     message_of,
     notes_of,

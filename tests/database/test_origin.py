@@ -13,10 +13,9 @@ from django.db import transaction
 from django.test import RequestFactory
 from django.utils.functional import SimpleLazyObject
 
-from django_leasequeue import Dedup, dispatched_by, every
+from django_leasequeue import Dedup, dispatched_by, every, origins
 from django_leasequeue.middleware import DispatchedByMiddleware, of_request
 from django_leasequeue.models import Job, Schedule
-from django_leasequeue.tasks import job_spec
 from django_leasequeue.testing import run_jobs
 from tests.support.job_rows import row, temporary_task
 from tests.support.scheduling import HALF, STEP, a_schedule, tick
@@ -77,9 +76,9 @@ def test_blocks():
         with dispatched_by(""):
             seen.append(origin_of(add.dispatch(1, 2).job))
         seen.append(origin_of(add.dispatch(1, 2).job))
-    assert len(seen[0]) == job_spec.LONGEST_ORIGIN and "characters cut" in seen[0]
+    assert len(seen[0]) == origins.LONGEST_ORIGIN and "characters cut" in seen[0]
     assert seen[1:] == [None, "outer"]
-    assert job_spec.current_origin() is None
+    assert origins.current_origin() is None
 
 
 def test_what_a_dispatch_finds_keeps_its_own():
@@ -120,13 +119,13 @@ def test_what_a_job_dispatches(kind):
         assert [one.job.status for one in run_jobs()] == ["succeeded"] * 2
     child = Job.objects.exclude(pk=job.pk).get()
     assert child.dispatched_by == f"job {job.pk}"
-    assert job_spec.job_of(child.dispatched_by) == job.pk
-    assert job_spec.current_origin() is None
+    assert origins.job_of(child.dispatched_by) == job.pk
+    assert origins.current_origin() is None
 
 
 @pytest.mark.parametrize("text", [None, "", "job", "job x", "job ²", "ann: 7"])
 def test_what_is_no_job(text):
-    assert job_spec.job_of(text) is None
+    assert origins.job_of(text) is None
 
 
 # --- Schedules
@@ -162,7 +161,7 @@ def test_a_request():
     assert origin_of(DispatchedByMiddleware(answer)(request)) == "POST /orders/7/"
     request.user = User(username="ann")
     assert origin_of(DispatchedByMiddleware(answer)(request)) == "ann: POST /orders/7/"
-    assert job_spec.current_origin() is None
+    assert origins.current_origin() is None
 
 
 def test_an_async_request():
@@ -219,4 +218,4 @@ def test_the_user_of_a_request_is_not_asked_for():
     ],
 )
 def test_a_management_command(argv, told):
-    assert job_spec.command_of(argv) == told
+    assert origins.command_of(argv) == told

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_leasequeue.tasks.errors import clean_text
+from django_leasequeue.storable_text import clean_text
 
 texts = st.text(st.characters()) | st.text("a\0\ud800\udfff😀é\n", max_size=300)
 

@@ -15,14 +15,13 @@ from typing import NamedTuple
 
 from django.db import Error, transaction
 
-from django_leasequeue import db
+from django_leasequeue import db, origins
 from django_leasequeue.db.transactions import read_committed
 from django_leasequeue.jobs import row_updates
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.settle import SettleResult, Verdict, why_not_written
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Outcome, Released, RetryLater, Succeeded
-from django_leasequeue.tasks import job_spec
 from django_leasequeue.tasks.errors import message_of
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.liveness import Paused, Watched, current_runs
@@ -127,7 +126,7 @@ class _Attempt:
             # Callbacks that the task gave to on_commit() may fork, too.
             with (
                 ForkBarrier(),
-                job_spec.dispatched_by(job_spec.of_job(self.job.id)),
+                origins.dispatched_by(origins.of_job(self.job.id)),
                 read_committed(self.using),
                 # Ends before the commit, whose triggers and callbacks are the project's.
                 Watched(current_runs()),

@@ -17,7 +17,7 @@ from typing import Any
 from asgiref.sync import async_to_sync, sync_to_async
 from django.dispatch import Signal
 
-from django_leasequeue import signals
+from django_leasequeue import origins, signals
 from django_leasequeue.hooks import Callback, EndedRun, load
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.settle import SettleResult, Verdict
@@ -25,7 +25,7 @@ from django_leasequeue.loggers import worker_thread
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater, Succeeded
 from django_leasequeue.signals import job_settled
-from django_leasequeue.tasks import job_spec, serialization
+from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.options import Answers, TaskOptions
 from django_leasequeue.worker import output
 from django_leasequeue.worker.child.runs import KilledRun, Run
@@ -264,7 +264,7 @@ def call_all(
         with (
             JobConnections(),
             ForkBarrier(),
-            job_spec.dispatched_by(job_spec.of_job(job.id)),
+            origins.dispatched_by(origins.of_job(job.id)),
         ):
             _call(callback, ended_run(job, outcome))
     except BaseException as error:  # it may raise even SystemExit

@@ -54,12 +54,8 @@ from django_leasequeue.outcomes import (
     Snoozed,
     Succeeded,
 )
-from django_leasequeue.tasks.errors import (
-    clean_text,
-    describe_error,
-    forget_variables,
-    message_of,
-)
+from django_leasequeue.storable_text import clean_text
+from django_leasequeue.tasks.errors import describe_error, forget_variables, message_of
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.serialization import try_dump_result
 from django_leasequeue.worker.context import JobContext

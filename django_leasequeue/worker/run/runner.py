@@ -16,10 +16,11 @@ from typing import Any
 
 from asgiref.sync import async_to_sync
 
+from django_leasequeue import origins
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
-from django_leasequeue.tasks import job_spec, registry, serialization
+from django_leasequeue.tasks import registry, serialization
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.log import log_about, logger
@@ -225,7 +226,7 @@ def _called(
     Without success its steps in other threads have ended, too, before the job may run again.
     """
     limit = context.limit
-    before = job_spec.enter(job_spec.of_job(job.id))
+    before = origins.enter(origins.of_job(job.id))
     limit.start()
     try:
         try:
@@ -245,7 +246,7 @@ def _called(
         return outcome
     finally:
         _end_if_in_time(limit)
-        job_spec.leave(before)
+        origins.leave(before)
 
 
 async def _awaited(
@@ -261,7 +262,7 @@ async def _awaited(
     """
     async with within or nullcontext():
         limit = context.limit
-        before = job_spec.enter(job_spec.of_job(job.id))
+        before = origins.enter(origins.of_job(job.id))
         limit.start()
         try:
             try:
@@ -284,7 +285,7 @@ async def _awaited(
             return outcome
         finally:
             _end_if_in_time(limit)
-            job_spec.leave(before)
+            origins.leave(before)
 
 
 def _end_if_in_time(limit: RunTimeLimit) -> None:

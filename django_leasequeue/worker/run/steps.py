@@ -26,8 +26,8 @@ from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.row_updates import LONGEST_STEP
 from django_leasequeue.jobs.steps import step_names, step_result
+from django_leasequeue.storable_text import breaks_databases
 from django_leasequeue.tasks import serialization
-from django_leasequeue.tasks.errors import breaks_databases
 from django_leasequeue.worker.liveness import Paused
 from django_leasequeue.worker.log import log_about, logger
 from django_leasequeue.worker.run.step_waits import Waiting, awaited, in_thread, waited
