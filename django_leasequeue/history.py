@@ -18,7 +18,6 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_leasequeue import origins
-from django_leasequeue.clock import local_time, span, with_isoformat
 from django_leasequeue.conf import conf
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import row_updates
@@ -31,6 +30,7 @@ from django_leasequeue.jobs.causes import (
 from django_leasequeue.states import Status
 from django_leasequeue.storable_text import clean_text
 from django_leasequeue.tasks.redaction import Redaction
+from django_leasequeue.time_formats import local_time, span, with_isoformat
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Step

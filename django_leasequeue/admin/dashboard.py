@@ -28,7 +28,6 @@ from django_leasequeue.admin.base import HAS_LIST_OF_CRUMBS, Links, ReadOnlyAdmi
 from django_leasequeue.admin.charts import Kind, chart
 from django_leasequeue.admin.queues import ask_for_reason
 from django_leasequeue.admin.workers import STATES
-from django_leasequeue.clock import local_time, span
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.monitoring import (
     MOST_COUNTED,
@@ -47,6 +46,7 @@ from django_leasequeue.monitoring import (
 from django_leasequeue.monitoring.run_counts import OTHER, RunStats, task_times
 from django_leasequeue.schedules.cron import CRON
 from django_leasequeue.states import NOT_BLOCKED, Status
+from django_leasequeue.time_formats import local_time, span
 
 logger = logging.getLogger("django_leasequeue.admin")
 # Seconds between two refreshes of an open page.

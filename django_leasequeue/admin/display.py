@@ -18,7 +18,6 @@ from django.utils.safestring import mark_safe
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue.admin.base import JobRow
-from django_leasequeue.clock import local_time, span
 from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.jobs import row_updates
 from django_leasequeue.jobs.causes import Cause, Kind, first_line, in_short
@@ -28,6 +27,7 @@ from django_leasequeue.states import Status
 from django_leasequeue.storable_text import clean_text
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.redaction import HIDDEN, arguments
+from django_leasequeue.time_formats import local_time, span
 
 # Characters of a JSON value on a page. All that a dispatch takes by default is a mebibyte;
 # a browser shows a tenth of it without trouble.

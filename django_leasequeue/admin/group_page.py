@@ -13,8 +13,8 @@ from django.utils.translation import gettext as _
 
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import HAS_LIST_OF_CRUMBS, ReadOnlyAdmin
-from django_leasequeue.clock import local_time
 from django_leasequeue.models import Job
+from django_leasequeue.time_formats import local_time
 from django_leasequeue.workflows import groups
 
 

@@ -19,7 +19,6 @@ from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
 from django_leasequeue.admin import base
-from django_leasequeue.clock import local_time
 from django_leasequeue.db.bounded_reads import distinct
 from django_leasequeue.jobs.obstacles import (
     State,
@@ -29,6 +28,7 @@ from django_leasequeue.models import GroupWait, Job, Schedule
 from django_leasequeue.parsing import parse_time
 from django_leasequeue.states import FINAL, Blocked, Status
 from django_leasequeue.tasks import registry
+from django_leasequeue.time_formats import local_time
 
 # Names that a filter offers.
 MOST_NAMES = 200

@@ -24,7 +24,6 @@ from django_leasequeue import history, origins
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import JobRow
 from django_leasequeue.admin.display import EMPTY, json_text, pretty, sentence
-from django_leasequeue.clock import local_time
 from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import has_expired, holds, with_window
 from django_leasequeue.history import LONGEST_RESULT, run_time
@@ -38,6 +37,7 @@ from django_leasequeue.jobs.obstacles import (
 )
 from django_leasequeue.models import GroupWait, Job, Queue, Step, Worker
 from django_leasequeue.states import FINAL, Status
+from django_leasequeue.time_formats import local_time
 from django_leasequeue.workflows import dependencies
 
 # What the template has a place for; anything else is shown as JSON, since other programs may have

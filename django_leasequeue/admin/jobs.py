@@ -12,7 +12,7 @@ from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext
 
-from django_leasequeue import clock, db
+from django_leasequeue import db, time_formats
 from django_leasequeue.admin import display, job_page, job_search
 from django_leasequeue.admin.base import JobRow, NewestPaginator, may
 from django_leasequeue.admin.dashboard import DashboardAdmin
@@ -87,7 +87,7 @@ OPTIONAL = {
 }
 
 
-_times = partial(display.columns, Job, clock.local_time)
+_times = partial(display.columns, Job, time_formats.local_time)
 _texts = partial(display.columns, Job, display.visible)
 _values = partial(display.columns, Job, display.pretty)
 

@@ -17,7 +17,7 @@ from django.template.response import TemplateResponse
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext_lazy
 
-from django_leasequeue import clock
+from django_leasequeue import time_formats
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import (
     HAS_LIST_OF_CRUMBS,
@@ -33,7 +33,7 @@ from django_leasequeue.models import Job, Queue
 from django_leasequeue.tasks import registry
 from django_leasequeue.validation import LONGEST_QUEUE, check_queue
 
-_times = partial(display.columns, Queue, clock.local_time)
+_times = partial(display.columns, Queue, time_formats.local_time)
 
 
 class PauseForm(forms.ModelForm):  # type: ignore[type-arg]

@@ -16,7 +16,6 @@ from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue.admin.change_form import JSONField
 from django_leasequeue.admin.display import without_directions
-from django_leasequeue.clock import local_time
 from django_leasequeue.db import database_now
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
 from django_leasequeue.models import Schedule
@@ -27,6 +26,7 @@ from django_leasequeue.schedules.declarations import digest_of
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.errors import message_of
 from django_leasequeue.tasks.recurrence import LONGEST_SCHEDULE, Recurrence
+from django_leasequeue.time_formats import local_time
 
 # The columns that the user decides, in the form's order.
 FIELDS = (

@@ -20,7 +20,7 @@ from django.utils.timezone import get_current_timezone_name
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
-from django_leasequeue import clock
+from django_leasequeue import time_formats
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import ReadOnlyAdmin, may, of_admin
 from django_leasequeue.admin.display import group
@@ -40,7 +40,7 @@ FIRINGS, JOBS = 20, 10
 _FORM = "D Y-m-d H:i:s T"
 
 
-_times = partial(display.columns, Schedule, clock.local_time)
+_times = partial(display.columns, Schedule, time_formats.local_time)
 
 
 def _decided(
@@ -210,7 +210,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             # The tick that it fails at is past.
             return Truncator(schedule.problem).chars(80)
         coming = firing.next_tick(schedule, schedule.read_at)
-        return display.EMPTY if coming is None else clock.local_time(coming)
+        return display.EMPTY if coming is None else time_formats.local_time(coming)
 
     @admin.display(description=gettext_lazy("last job"))
     def last(self, schedule: Schedule) -> str:
@@ -234,7 +234,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         firings = [
             {
                 "local": date_format(one.local, _FORM),
-                "here": clock.local_time(one.at),
+                "here": time_formats.local_time(one.at),
                 "clock_changes": one.clock_changes,
             }
             for one in found
@@ -262,7 +262,9 @@ class ScheduleAdmin(ReadOnlyAdmin):
             {
                 "id": str(job.pk),
                 "url": reverse(f"{site}:leasequeue_job_change", args=[job.pk]),
-                "tick": _("manual") if job.tick is None else clock.local_time(job.tick),
+                "tick": _("manual")
+                if job.tick is None
+                else time_formats.local_time(job.tick),
                 "status": display.badge(job.status),
             }
             for job in found

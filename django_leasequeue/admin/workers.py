@@ -8,7 +8,7 @@ from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext_lazy as _
 
-from django_leasequeue import clock, db
+from django_leasequeue import db, time_formats
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import (
     Links,
@@ -84,7 +84,11 @@ class WorkerAdmin(ReadOnlyAdmin):
         group(
             _("Times"),
             display.columns(
-                Worker, clock.local_time, "started_at", "last_seen_at", "stalled_at"
+                Worker,
+                time_formats.local_time,
+                "started_at",
+                "last_seen_at",
+                "stalled_at",
             ),
         ),
         group(

@@ -18,13 +18,13 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_leasequeue import db
-from django_leasequeue.clock import local_time, with_isoformat
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import row_updates
 from django_leasequeue.jobs.obstacles import Obstacle, get_obstacles
 from django_leasequeue.jobs.queues import accepts
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
+from django_leasequeue.time_formats import local_time, with_isoformat
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

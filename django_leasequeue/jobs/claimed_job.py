@@ -6,8 +6,7 @@ import hashlib
 import json
 import os
 import time
-from bisect import bisect_left
-from collections import Counter, defaultdict
+from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from math import inf
@@ -17,7 +16,6 @@ from uuid import UUID
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import clock, db
-from django_leasequeue.clock import BOUNDS, Histogram
 from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.fields import read_json
 from django_leasequeue.states import Status
@@ -207,41 +205,6 @@ def _timestamp(at: db.RawTime | None) -> float | None:
     if isinstance(at, datetime):
         return at.timestamp() if at.tzinfo else (at - _EPOCH).total_seconds()
     return at
-
-
-@dataclass(slots=True)
-class RunStats:
-    """Some runs: how many had each outcome, how long they waited, and how long they took."""
-
-    outcomes: Counter[str] = field(default_factory=Counter)
-    wait: Histogram = field(default_factory=Histogram)
-    run: Histogram = field(default_factory=Histogram)
-
-    def add(self, outcome: str, waited: float | None, seconds: float) -> None:
-        """Count one run."""
-        self.outcomes[outcome] += 1
-        self.run.counts[bisect_left(BOUNDS, seconds)] += 1
-        self.run.sum += seconds
-        if waited is not None:
-            self.wait.counts[bisect_left(BOUNDS, waited)] += 1
-            self.wait.sum += waited
-
-    def as_stored(self) -> dict[str, Any]:
-        """Return the numbers as JSON values."""
-        # Binary fractions add up exactly in any order. A sum that fell by a rounding error would
-        # look like a restart to Prometheus. With a backlog, waits soon add up to billions of
-        # seconds, so they get a coarser fraction.
-        return {
-            "outcomes": self.outcomes,
-            "wait": [self.wait.counts, round(self.wait.sum * 256) / 256],
-            "run": [self.run.counts, round(self.run.sum * 1024**2) / 1024**2],
-        }
-
-    def merge(self, stored: dict[str, Any]) -> None:
-        """Add what as_stored() has returned for other runs."""
-        self.outcomes.update(stored["outcomes"])
-        self.wait.merge(*stored["wait"])
-        self.run.merge(*stored["run"])
 
 
 def terms_of(jobs: list[ClaimedJob]) -> dict[LeaseTerms, list[int]]:

@@ -15,7 +15,6 @@ from django.utils.translation import ngettext
 
 from django_leasequeue import db
 from django_leasequeue.claim_order import earlier_in_lane
-from django_leasequeue.clock import local_time, span
 from django_leasequeue.concurrency import Limit, limits_of, lines, read_limits, slots
 from django_leasequeue.jobs import row_updates
 from django_leasequeue.jobs.causes import (
@@ -31,6 +30,7 @@ from django_leasequeue.jobs.causes import (
 )
 from django_leasequeue.jobs.obstacles import Obstacle, get_obstacles
 from django_leasequeue.states import FINAL, Blocked, Status
+from django_leasequeue.time_formats import local_time, span
 from django_leasequeue.workflows import followers
 from django_leasequeue.workflows.dependencies import REMOVED
 

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, cast
 from django.db.models import QuerySet
 
 from django_leasequeue import db, history
-from django_leasequeue.clock import local_time, span
 from django_leasequeue.dedup import has_expired
 from django_leasequeue.fields import NOW, BrokenJSON
 from django_leasequeue.history import Event
@@ -50,6 +49,7 @@ from django_leasequeue.monitoring import (
 from django_leasequeue.monitoring.trends import failures_between
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
+from django_leasequeue.time_formats import local_time, span
 from django_leasequeue.worker.log import plural
 from django_leasequeue.workflows import dependencies, groups
 

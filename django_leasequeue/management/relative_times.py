@@ -13,7 +13,7 @@ from django.core.management.base import CommandError
 from django.utils import timezone
 
 from django_leasequeue import db
-from django_leasequeue.clock import local_time, seconds, span
+from django_leasequeue.clock import seconds
 from django_leasequeue.parsing import (
     Ambiguous,
     is_duration,
@@ -21,6 +21,7 @@ from django_leasequeue.parsing import (
     parse_duration,
     parse_time,
 )
+from django_leasequeue.time_formats import local_time, span
 
 # By destination: each option's flag, the flag that takes a time in its place, and its meaning.
 _OPTIONS = {

@@ -5,7 +5,6 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_leasequeue.clock import local_time
 from django_leasequeue.concurrency import Concurrency
 from django_leasequeue.dedup import Dedup
 from django_leasequeue.exceptions import (
@@ -27,6 +26,7 @@ from django_leasequeue.models import Schedule
 from django_leasequeue.models.schedule import ScheduleQuerySet
 from django_leasequeue.schedules.cron import CRON
 from django_leasequeue.tasks.recurrence import cron, every
+from django_leasequeue.time_formats import local_time
 from django_leasequeue.worker.log import plural
 
 HELP = "List schedules with their ticks and problems, or put, pause, resume, run or remove one."

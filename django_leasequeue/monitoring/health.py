@@ -12,7 +12,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_leasequeue import db
-from django_leasequeue.clock import seconds, span
+from django_leasequeue.clock import seconds
 from django_leasequeue.models import Schedule
 from django_leasequeue.monitoring.current import (
     Figures,
@@ -33,6 +33,7 @@ from django_leasequeue.monitoring.trends import (
     last_failures,
 )
 from django_leasequeue.schedules import firing
+from django_leasequeue.time_formats import span
 from django_leasequeue.validation import as_names, check_flag, check_queue
 
 # Problems of one kind that are told one by one.

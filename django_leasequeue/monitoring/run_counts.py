@@ -13,10 +13,9 @@ from typing import Any
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.clock import BOUNDS
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs.claimed_job import RunStats
 from django_leasequeue.models import Job, RunCount
+from django_leasequeue.run_stats import BOUNDS, RunStats
 
 __all__ = [
     "BOUNDS",

@@ -10,10 +10,10 @@ from typing import Any, TextIO
 from django.db.models import Count, Min, Q, QuerySet
 
 from django_leasequeue import clock
-from django_leasequeue.clock import local_time
 from django_leasequeue.jobs.obstacles import State, in_state
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
+from django_leasequeue.time_formats import local_time
 from django_leasequeue.worker import output
 from django_leasequeue.worker.log import (
     FAILED,

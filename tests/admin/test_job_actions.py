@@ -14,9 +14,9 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import path
 
 from django_leasequeue.admin import JobAdmin, job_actions
-from django_leasequeue.clock import local_time
 from django_leasequeue.jobs import actions
 from django_leasequeue.models import Job, Worker
+from django_leasequeue.time_formats import local_time
 from tests.admin.actions import (
     allow,
     asked,

@@ -6,9 +6,9 @@ from datetime import timedelta
 import pytest
 
 from django_leasequeue.admin import JobAdmin, base, job_filters
-from django_leasequeue.clock import local_time
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Queue
+from django_leasequeue.time_formats import local_time
 from tests.admin.pages import (
     JOBS,
     NOON,

@@ -14,7 +14,7 @@ from django.db.models import Value
 from django.utils import timezone
 from django.utils.html import escape
 
-from django_leasequeue import Dedup, clock
+from django_leasequeue import Dedup, time_formats
 from django_leasequeue.admin import JobAdmin, WorkerAdmin, display, job_page
 from django_leasequeue.concurrency import slots
 from django_leasequeue.db import DatabaseNow
@@ -207,7 +207,7 @@ def test_holder_of_the_dedup_id(admin_client, dedup, end, words):
         Job.objects.filter(pk=job.pk).update(dedup_until=DatabaseNow(-1))
     job.refresh_from_db()
     html = page_of(admin_client, job)
-    until = job.dedup_until and clock.local_time(job.dedup_until)
+    until = job.dedup_until and time_formats.local_time(job.dedup_until)
     assert line_of(html, "dedup_holder") == words.format(end=until)
     assert (line_of(html, "dedup_id"), line_of(html, "suppressed")) == ("k", "0")
     found = with_window(Job.objects.all()).get()
@@ -221,7 +221,7 @@ def test_dispatches_that_a_job_answered(admin_client):
     job.refresh_from_db()
     html = page_of(admin_client, job)
     assert line_of(html, "suppressed") == "2"
-    last = clock.local_time(job.last_suppressed_at)
+    last = time_formats.local_time(job.last_suppressed_at)
     assert line_of(html, "last_suppressed_at") == last
 
 
@@ -355,14 +355,14 @@ def test_the_timeline_tells_a_short_run_in_milliseconds(admin_client):
 def test_times_follow_the_activated_zone():
     """A middleware may have chosen the user's own."""
     with timezone.override("Asia/Kathmandu"):
-        assert clock.local_time(NOON) == "2026-07-01 17:45:07 +0545"
+        assert time_formats.local_time(NOON) == "2026-07-01 17:45:07 +0545"
 
 
 def test_times_at_the_end_of_the_calendar():
     """No zone may push an instant out of it."""
     with timezone.override("Asia/Tokyo"):
         last = datetime.max.replace(tzinfo=UTC)
-        assert clock.local_time(last).startswith("9999-12-31 23:59:59")
+        assert time_formats.local_time(last).startswith("9999-12-31 23:59:59")
 
 
 @pytest.mark.parametrize(

@@ -11,9 +11,9 @@ from django.contrib.auth.models import Permission
 from django_leasequeue import cron, every
 from django_leasequeue.admin import base
 from django_leasequeue.admin.schedule_form import ScheduleForm
-from django_leasequeue.clock import local_time
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Schedule
+from django_leasequeue.time_formats import local_time
 from tests.admin.pages import line_of, page, statements
 from tests.support.factories import JobFactory
 from tests.support.job_rows import row

@@ -9,11 +9,11 @@ from django.db import DatabaseError, transaction
 from django.test import override_settings
 
 from django_leasequeue import Concurrency, Dedup, dispatched_by
-from django_leasequeue.clock import local_time
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs import actions, change, row_updates
 from django_leasequeue.models import Job
+from django_leasequeue.time_formats import local_time
 from tests.admin.pages import step_of
 from tests.support.factories import JobFactory
 from tests.support.job_rows import (

@@ -12,7 +12,6 @@ from django.db.models import TextField, Value
 from django.utils import translation
 
 from django_leasequeue import cron, every
-from django_leasequeue.clock import local_time
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import actions, search
 from django_leasequeue.management import job_reports
@@ -20,6 +19,7 @@ from django_leasequeue.management.commands.jobs import VERBS
 from django_leasequeue.models import GroupWait, Job, Queue, Schedule
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
+from django_leasequeue.time_formats import local_time
 from tests.admin.pages import NOON, limit_figures, step_of
 from tests.support.factories import JobFactory, make_worker
 from tests.support.helpers import failing

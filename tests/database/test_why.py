@@ -8,7 +8,6 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection
 
-from django_leasequeue.clock import local_time
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import row_updates, why
 from django_leasequeue.jobs.causes import Cause, Kind, read_view
@@ -17,6 +16,7 @@ from django_leasequeue.models.worker import LIVE_FOR
 from django_leasequeue.outcomes import Failed, RetryLater, Snoozed
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import moving_clock
+from django_leasequeue.time_formats import local_time
 from django_leasequeue.worker.supervisor.lease_keeper import BEAT_EVERY
 from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import claim, ids, statements, temporary_task

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_leasequeue.clock import LONGEST, seconds, span
+from django_leasequeue.clock import LONGEST, seconds
+from django_leasequeue.time_formats import span
 
 
 @given(st.integers(0, int(LONGEST)) | st.floats(0, LONGEST))

@@ -9,7 +9,6 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_leasequeue.clock import local_time
 from django_leasequeue.management.arguments import (
     StrictCommand,
     add_database,
@@ -22,6 +21,7 @@ from django_leasequeue.management.terminal import (
     system_user,
 )
 from django_leasequeue.models import Job, Queue
+from django_leasequeue.time_formats import local_time
 
 
 class QueueCommand(StrictCommand):
