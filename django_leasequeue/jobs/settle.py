@@ -27,12 +27,8 @@ from django_leasequeue.concurrency import concurrency_keys, slots
 from django_leasequeue.conf.settings import Rule, no_window_lasts
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs import deferred
-from django_leasequeue.jobs.claimed_job import (
-    ClaimedJob,
-    own_row,
-    read_leases,
-    why_lost,
-)
+from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.lease_guard import own_row, read_leases, why_lost
 from django_leasequeue.jobs.row_updates import (
     PendingRequests,
     columns_of,

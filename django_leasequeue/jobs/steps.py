@@ -24,8 +24,8 @@ from django.db.models import (
 
 from django_leasequeue import db
 from django_leasequeue.exceptions import JobRunAborted
-from django_leasequeue.jobs.claimed_job import (
-    ClaimedJob,
+from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.lease_guard import (
     check_claim,
     lease_of,
     own_row,

@@ -25,7 +25,8 @@ from django_leasequeue.clock import Duration, now, seconds
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobFailed, UnknownTask
 from django_leasequeue.jobs import expiry
-from django_leasequeue.jobs.claimed_job import ClaimedJob, own_row
+from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.lease_guard import own_row
 from django_leasequeue.jobs.queues import (
     QueueSelection,
     unknown_queue_message,

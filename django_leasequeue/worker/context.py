@@ -15,7 +15,8 @@ from django.db.models import QuerySet
 
 from django_leasequeue import storable_text
 from django_leasequeue.exceptions import JobCancelled, JobRunAborted, NoResult, Snooze
-from django_leasequeue.jobs.claimed_job import ClaimedJob, check_claim
+from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.lease_guard import check_claim
 from django_leasequeue.outcomes import Outcome
 from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.options import TaskOptions

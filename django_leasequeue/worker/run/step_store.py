@@ -13,7 +13,7 @@ from typing import Any
 from django.db import DataError, Error, IntegrityError, connections
 
 from django_leasequeue import clock, db
-from django_leasequeue.jobs.claimed_job import own_row
+from django_leasequeue.jobs.lease_guard import own_row
 from django_leasequeue.models import Job
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.database import DatabaseRetry, TimeLimit

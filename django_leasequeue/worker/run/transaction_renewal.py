@@ -17,7 +17,8 @@ from django.db import Error, connections
 from django_leasequeue import clock
 from django_leasequeue.db import transactions
 from django_leasequeue.db.errors import in_transaction
-from django_leasequeue.jobs.claimed_job import ClaimedJob, own_row
+from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.lease_guard import own_row
 
 
 class _Context(Protocol):
