@@ -64,8 +64,6 @@ from django_leasequeue.db.inserts import (
     update_in_order,
 )
 from django_leasequeue.db.locks import (
-    apart_if_refused,
-    around_refusals,
     but_for,
     has_row_locks,
     keeps_others_out,
@@ -75,7 +73,6 @@ from django_leasequeue.db.locks import (
     locking_read_is_fresh,
     reads_are_fresh,
     take_write_lock,
-    unwritable_jobs,
     update_each,
     update_free,
     with_ids,
@@ -93,6 +90,11 @@ from django_leasequeue.db.notify import (
     notify_workers,
 )
 from django_leasequeue.db.prepared import prepare_statements, set_on_own_session
+from django_leasequeue.db.refused_rows import (
+    apart_if_refused,
+    around_refusals,
+    unwritable_jobs,
+)
 from django_leasequeue.db.schema import (
     Exactly,
     PartialIndex,

@@ -6,7 +6,7 @@ import pytest
 from django.db import Error, connection, transaction
 
 from django_leasequeue.concurrency import slots
-from django_leasequeue.db import locks
+from django_leasequeue.db import refused_rows
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
 from django_leasequeue.states import Blocked, Status
@@ -59,7 +59,7 @@ def trigger(django_db_setup, django_db_blocker):
 def forgotten():
     """After a rollback, SQLite gives the same ids again."""
     yield
-    locks._refused.clear()
+    refused_rows._refused.clear()
 
 
 def run(sql):
