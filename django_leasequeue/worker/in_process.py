@@ -41,11 +41,8 @@ from django_leasequeue.worker.liveness import all_watched
 from django_leasequeue.worker.log import RELEASED, logger
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.run import middleware
-from django_leasequeue.worker.supervisor.lease_keeper import (
-    Heartbeat,
-    LeaseKeeper,
-    worker_name,
-)
+from django_leasequeue.worker.supervisor.heartbeat import Heartbeat, worker_name
+from django_leasequeue.worker.supervisor.lease_keeper import LeaseKeeper
 from django_leasequeue.worker.supervisor.lease_table import LeaseTable
 from django_leasequeue.worker.threads import (
     GIVING_BACK,

@@ -11,7 +11,7 @@ from django.db import connection
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
-from django_leasequeue.worker.supervisor.lease_keeper import worker_name
+from django_leasequeue.worker.supervisor.heartbeat import worker_name
 from tests import tasks
 from tests.support.helpers import DEADLINE, eventually, run_together
 from tests.support.tasks import worker_tasks

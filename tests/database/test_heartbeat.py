@@ -11,7 +11,7 @@ from django_leasequeue.models import Worker
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
-from django_leasequeue.worker.supervisor.lease_keeper import BEAT_EVERY, Heartbeat
+from django_leasequeue.worker.supervisor.heartbeat import BEAT_EVERY, Heartbeat
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
 from django_leasequeue.worker.threads import Level
 from tests import tasks

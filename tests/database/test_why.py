@@ -17,7 +17,7 @@ from django_leasequeue.outcomes import Failed, RetryLater, Snoozed
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import moving_clock
 from django_leasequeue.time_formats import local_time
-from django_leasequeue.worker.supervisor.lease_keeper import BEAT_EVERY
+from django_leasequeue.worker.supervisor.heartbeat import BEAT_EVERY
 from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import claim, ids, statements, temporary_task
 from tests.support.processes import ROOT

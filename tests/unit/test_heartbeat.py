@@ -3,7 +3,7 @@
 import os
 import socket
 
-from django_leasequeue.worker.supervisor.lease_keeper import worker_name
+from django_leasequeue.worker.supervisor.heartbeat import worker_name
 
 
 def test_046_two_starts_never_share_a_name():

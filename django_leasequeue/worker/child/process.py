@@ -123,10 +123,7 @@ def _work(
     from django_leasequeue.tasks import registry
     from django_leasequeue.worker.child.loop import Loop
     from django_leasequeue.worker.run import middleware
-    from django_leasequeue.worker.supervisor.lease_keeper import (
-        remove_worker,
-        worker_name,
-    )
+    from django_leasequeue.worker.supervisor.heartbeat import remove_worker, worker_name
 
     tasks = registry.load()
     middleware.loaded()

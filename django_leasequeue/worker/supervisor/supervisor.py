@@ -33,8 +33,9 @@ from django_leasequeue.worker.supervisor.child_pool import (
     ChildPool,
 )
 from django_leasequeue.worker.supervisor.child_process import ChildProcess
+from django_leasequeue.worker.supervisor.heartbeat import Heartbeat
 from django_leasequeue.worker.supervisor.killed_runs import TimedRun
-from django_leasequeue.worker.supervisor.lease_keeper import Heartbeat, LeaseKeeper
+from django_leasequeue.worker.supervisor.lease_keeper import LeaseKeeper
 from django_leasequeue.worker.supervisor.lease_table import LeaseTable
 from django_leasequeue.worker.threads import (
     GIVING_BACK,
