@@ -121,7 +121,7 @@ ON_POSTGRES = _files(
     "database",
     "change",
     "database_limits",
-    "locks_refusals",
+    "refused_rows",
     "pool",
     "sessions",
     "tracing",
