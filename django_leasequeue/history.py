@@ -20,7 +20,7 @@ from django.utils.translation import ngettext
 from django_leasequeue import origins
 from django_leasequeue.conf import conf
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs import row_updates
+from django_leasequeue.jobs import events
 from django_leasequeue.jobs.causes import (
     cancelled_after,
     first_line,
@@ -157,7 +157,7 @@ def timeline(
     """
     now = job.read_at
     timed: list[tuple[datetime, int, Event]] = []
-    for events in (
+    for part in (
         begun(job, now),
         by_hand(job),
         claims(job, now),
@@ -167,7 +167,7 @@ def timeline(
         ended(job),
     ):
         before = job.created_at
-        for event in events:
+        for event in part:
             before = event.at or _guess(job, event.kind, before, now)
             timed.append((before, _rank(event.kind), event))
     # The sort is stable: events with the same key stay in their order.
@@ -252,9 +252,7 @@ def _due(job: Job, now: datetime) -> Iterator[Event]:
     elif (
         job.run_at > job.created_at + _AT_ONCE
         and (job.run_at <= job.started_at if job.started_at else not job.claims)
-        and not any(
-            one["kind"] == row_updates.MADE_DUE for one in row_updates.read(job.events)
-        )
+        and not any(one["kind"] == events.MADE_DUE for one in events.read(job.events))
     ):
         # A retry or a snooze would have moved run_at past the first claim: this is the first time.
         yield Event(job.run_at, Kind.DUE, _("Became due."))
@@ -269,29 +267,29 @@ def by_hand(job: Job) -> Iterator[Event]:
     Entries of kinds that only a newer release knows are left out.
     """
     asked = False
-    for entry in row_updates.read(job.events):
+    for entry in events.read(job.events):
         kind, at = entry["kind"], instant(entry.get("at"))
         data = {name: entry[name] for name in entry if name not in ("kind", "at")}
-        asked = asked or kind == row_updates.CANCEL_REQUESTED
-        if kind == row_updates.RELEASED:
+        asked = asked or kind == events.CANCEL_REQUESTED
+        if kind == events.RELEASED:
             yield Event(at, Kind.RELEASED, _released(data), data=data)
-        elif kind == row_updates.EXPIRED:
+        elif kind == events.EXPIRED:
             yield _expired(at)
-        elif kind == row_updates.RESULT_NOT_STORED:
+        elif kind == events.RESULT_NOT_STORED:
             sentence = _("Its result could not be stored.")
             yield Event(at, Kind(kind), sentence, str(data.get("reason", "")), data)
-        elif kind == row_updates.UNBLOCKED:
+        elif kind == events.UNBLOCKED:
             yield Event(
                 at, Kind.UNBLOCKED, _("The jobs that it follows have finished.")
             )
-        elif kind == row_updates.CANCELLED and data.keys() & {"predecessor", "group"}:
+        elif kind == events.CANCELLED and data.keys() & {"predecessor", "group"}:
             yield Event(at, Kind.CANCELLED, cancelled_after(data), data=data)
         elif kind in _words():
             plain, with_name = _words()[kind]
             words = {"by": data.get("by"), "was": _former(job, data.get("was"))}
             sentence = (with_name if data.get("by") else plain) % words
             detail = ""
-            if kind == row_updates.SUPERSEDED and "job" in data:
+            if kind == events.SUPERSEDED and "job" in data:
                 sentence = _("Superseded by job %(job)s.") % {"job": data["job"]}
             elif isinstance(reason := data.get("reason"), str):
                 sentence, detail = _cancelled_by_task(reason)
@@ -304,26 +302,26 @@ def by_hand(job: Job) -> Iterator[Event]:
 def _words() -> dict[str, tuple[str, str]]:
     """Return two sentences for each kind: without and with the name of who did it."""
     return {
-        row_updates.CANCELLED: (_("Cancelled."), _("Cancelled by %(by)s.")),
-        row_updates.CANCEL_REQUESTED: (
+        events.CANCELLED: (_("Cancelled."), _("Cancelled by %(by)s.")),
+        events.CANCEL_REQUESTED: (
             _("Cancel requested."),
             _("Cancel requested by %(by)s."),
         ),
-        row_updates.SUPERSEDED: (
+        events.SUPERSEDED: (
             _("Superseded by a newer job of its concurrency key."),
             _(
                 "Superseded by a newer job of its concurrency key, dispatched by %(by)s."
             ),
         ),
-        row_updates.RETRIED: (
+        events.RETRIED: (
             _("Requeued for a new round of attempts."),
             _("Requeued by %(by)s for a new round of attempts."),
         ),
-        row_updates.MADE_DUE: (
+        events.MADE_DUE: (
             _("Rescheduled to run immediately."),
             _("Rescheduled to run immediately by %(by)s."),
         ),
-        row_updates.CHANGED: (
+        events.CHANGED: (
             _("Changed. Previous values: %(was)s."),
             _("Changed by %(by)s. Previous values: %(was)s."),
         ),
@@ -358,20 +356,20 @@ def _shown(value: object) -> str:
 def _released(data: dict[str, Any]) -> str:
     words = {"worker": data.get("worker"), "by": data.get("by")}
     match data.get("why"):
-        case row_updates.WORKER_STOPS:
+        case events.WORKER_STOPS:
             sentence = _("Released by %(worker)s, which was stopped.")
-        case row_updates.NEIGHBOUR_TIMEOUT:
+        case events.NEIGHBOUR_TIMEOUT:
             sentence = _(
                 "Released: %(worker)s was killed because another of its jobs did not stop at its "
                 "time limit."
             )
-        case row_updates.WORKER_STALLED:
+        case events.WORKER_STALLED:
             sentence = _("Released: %(worker)s had stalled and was replaced.")
-        case row_updates.LEASE_LOST:
+        case events.LEASE_LOST:
             sentence = _("Released by %(worker)s, which could not confirm its lease.")
-        case row_updates.BY_HAND if data.get("by"):
+        case events.BY_HAND if data.get("by"):
             sentence = _("Released from its worker by %(by)s.")
-        case row_updates.BY_HAND:
+        case events.BY_HAND:
             sentence = _("Released from its worker manually.")
         case _:
             sentence = _("Released.")
@@ -421,7 +419,7 @@ def _known(job: Job) -> dict[datetime, _Claim]:
         found[job.started_at] = _Claim(first, None)
     errors = job.errors if isinstance(job.errors, list) else []
     failed = [entry for entry in errors if isinstance(entry, dict)]
-    for entry in [*failed, *row_updates.read(job.events)]:
+    for entry in [*failed, *events.read(job.events)]:
         at = instant(entry.get("started_at"))
         if at is not None:
             worker, attempt = entry.get("worker"), entry.get("attempt")
@@ -584,10 +582,10 @@ def ended(job: Job) -> Iterator[Event]:
 
 
 def _has_cancel_event(job: Job) -> bool:
-    entries = row_updates.read(job.events)
+    entries = events.read(job.events)
     return bool(entries) and entries[-1]["kind"] in (
-        row_updates.CANCELLED,
-        row_updates.SUPERSEDED,
+        events.CANCELLED,
+        events.SUPERSEDED,
     )
 
 

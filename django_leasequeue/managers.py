@@ -36,6 +36,7 @@ from django_leasequeue.jobs import (
     steps,
     why,
 )
+from django_leasequeue.jobs.action_log import log_changes
 from django_leasequeue.jobs.actions import batches
 from django_leasequeue.jobs.cancel import CancelResult, requested
 from django_leasequeue.jobs.change import ChangeKeywords, ChangeResult
@@ -45,7 +46,6 @@ from django_leasequeue.jobs.dispatch import dispatched, is_plain
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.remove import RemoveResult
 from django_leasequeue.jobs.retry import RetryResult, RunNowResult
-from django_leasequeue.jobs.row_updates import log_changes
 from django_leasequeue.jobs.selection import Selection, unordered
 from django_leasequeue.jobs.settle import SettleResult
 from django_leasequeue.jobs.wait import Wait, have_ended

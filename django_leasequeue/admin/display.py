@@ -19,7 +19,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue.admin.base import JobRow
 from django_leasequeue.fields import BrokenJSON
-from django_leasequeue.jobs import row_updates
+from django_leasequeue.jobs import events
 from django_leasequeue.jobs.causes import Cause, Kind, first_line, in_short
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.schedules.cron import EVERY
@@ -237,7 +237,7 @@ def hide_data(job: JobRow, may_see: bool) -> None:
     _set(job, {name: HIDDEN for name in DATA if getattr(job, name) is not None})
     # A text may quote an argument.
     job.errors = _without_texts(job.errors)
-    job.events = row_updates.without_data(job.events, HIDDEN)
+    job.events = events.without_data(job.events, HIDDEN)
     if isinstance(job.progress, dict):
         hidden = {"text": HIDDEN} if job.progress.get("text") else {}
         job.progress = {**job.progress, **hidden}

@@ -16,7 +16,7 @@ from django.utils import timezone
 from django_leasequeue import db
 from django_leasequeue.backend.task import made_of, remade
 from django_leasequeue.exceptions import JobCancelled, JobWasCancelled
-from django_leasequeue.jobs import row_updates
+from django_leasequeue.jobs import events
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.identity import identity_of
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
@@ -207,7 +207,7 @@ def _cancel_of(job: Any) -> Cancelled | None:
     """Return how a job was cancelled; None if it was not."""
     if job.status != Status.CANCELLED:
         return None
-    return Cancelled(row_updates.reason_of_cancel(job.events))
+    return Cancelled(events.reason_of_cancel(job.events))
 
 
 def _errors(entries: Any, pk: int, cancel: Outcome | None) -> list[TaskError]:

@@ -17,13 +17,8 @@ from django_leasequeue.concurrency import slots
 from django_leasequeue.fields import NOW, UTCDateTimeField
 from django_leasequeue.jobs import deferred
 from django_leasequeue.jobs.actions import RERUN_FOR, batches, in_batches
-from django_leasequeue.jobs.row_updates import (
-    CANCEL_REQUESTED,
-    CANCELLED,
-    NO_RERUN,
-    cancelled,
-    event_by_user,
-)
+from django_leasequeue.jobs.events import CANCEL_REQUESTED, CANCELLED, event_by_user
+from django_leasequeue.jobs.row_updates import NO_RERUN, cancelled
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.states import Status
 from django_leasequeue.workflows.dependencies import UNFINISHED

@@ -19,7 +19,7 @@ from django.utils.translation import ngettext
 
 from django_leasequeue import db
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs import row_updates
+from django_leasequeue.jobs import events
 from django_leasequeue.jobs.obstacles import Obstacle, get_obstacles
 from django_leasequeue.jobs.queues import accepts
 from django_leasequeue.states import Status
@@ -171,9 +171,9 @@ def causes_of_ended(view: JobView) -> list[Cause]:
             return [Cause(Kind.SUCCEEDED, sentence % words, data)]
         case Status.FAILED:
             return [_failed(job, data, words)]
-    asked, reason = job.cancel_requested_at, row_updates.reason_of_task(job.events)
+    asked, reason = job.cancel_requested_at, events.reason_of_task(job.events)
     data["requested_at"] = asked
-    if failure := row_updates.failure_before(job.events):
+    if failure := events.failure_before(job.events):
         return [Cause(Kind.CANCELLED, cancelled_after(failure), data | failure)]
     if reason is not None:
         data["reason"] = reason
@@ -181,8 +181,8 @@ def causes_of_ended(view: JobView) -> list[Cause]:
         if reason:
             words["reason"] = first_line(reason)
             sentence = _("Its own task cancelled it at %(at)s: %(reason)s")
-    elif job.expires_at and row_updates.ended_by_expiry(job.events):
-        data |= {"reason": row_updates.EXPIRED, "expires_at": job.expires_at}
+    elif job.expires_at and events.ended_by_expiry(job.events):
+        data |= {"reason": events.EXPIRED, "expires_at": job.expires_at}
         words["at"] = local_time(job.expires_at)
         sentence = _(
             "It was cancelled because it expired: it had not started by %(at)s."

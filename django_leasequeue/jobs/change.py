@@ -30,7 +30,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.dedup import Dedup
 from django_leasequeue.exceptions import LeaseQueueError
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs import dedup_takeover, row_updates
+from django_leasequeue.jobs import dedup_takeover, events, row_updates
 from django_leasequeue.jobs.actions import RERUN_FOR, batches
 from django_leasequeue.jobs.dedup_takeover import Answer, Fate
 from django_leasequeue.jobs.selection import Selection
@@ -421,7 +421,7 @@ def _write(
                 new.get("limits", job.limits)
             )
         was = {one.pk: {"was": _before(one, its)} for one, its in group}
-        columns |= row_updates.events_by_user(row_updates.CHANGED, job.now, was)
+        columns |= events.events_by_user(events.CHANGED, job.now, was)
         db.with_ids(rows, was, status=Status.PENDING).update(**columns)
     # Other jobs of the key may have waited for these to try first.
     keys = Counter(

@@ -22,7 +22,7 @@ from django.db.models.functions import Least
 from django_leasequeue import clock, db
 from django_leasequeue.concurrency import slots
 from django_leasequeue.fields import NOW, UTCDateTimeField
-from django_leasequeue.jobs import row_updates
+from django_leasequeue.jobs import action_log, events, row_updates
 from django_leasequeue.jobs.actions import RERUN_FOR, batches
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.job_spec import PreparedJob
@@ -186,12 +186,10 @@ def cancel(rows: QuerySet[Job], ids: Iterable[int]) -> None:
 def _cancel(rows: QuerySet[Job], expired: QuerySet[Job]) -> Counter[str]:
     found = db.lock_available(expired.values_list("pk", "concurrency_key", NOW))
     if found:
-        columns = row_updates.cancelled() | row_updates.event(
-            row_updates.EXPIRED, found[0][-1]
-        )
+        columns = row_updates.cancelled() | events.event(events.EXPIRED, found[0][-1])
         ids = [pk for pk, *_ in found]
         db.with_ids(rows, ids, status=Status.PENDING).update(**columns)
-        row_updates.log_changes(rows.db, expired=ids)
+        action_log.log_changes(rows.db, expired=ids)
     return Counter(key for _, key, _ in found if key is not None)
 
 

@@ -22,8 +22,8 @@ from django_leasequeue.conf import conf
 from django_leasequeue.jobs import deferred
 from django_leasequeue.jobs.actions import in_batches
 from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.events import BY_HAND
 from django_leasequeue.jobs.row_updates import (
-    BY_HAND,
     RunningJobRow,
     not_started,
     release_columns,

@@ -11,12 +11,9 @@ from django.db.models import Q, QuerySet
 from django_leasequeue import db
 from django_leasequeue.concurrency import concurrency_keys, slots
 from django_leasequeue.jobs import expiry
+from django_leasequeue.jobs.action_log import log_changes
 from django_leasequeue.jobs.queues import QueueSelection
-from django_leasequeue.jobs.row_updates import (
-    log_changes,
-    release_columns,
-    rows_to_release,
-)
+from django_leasequeue.jobs.row_updates import release_columns, rows_to_release
 from django_leasequeue.states import Status
 
 if TYPE_CHECKING:

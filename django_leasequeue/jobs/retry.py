@@ -23,7 +23,7 @@ from django.db.models import QuerySet
 from django_leasequeue import db, dedup
 from django_leasequeue.exceptions import RetryRefused
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs import dedup_takeover, row_updates
+from django_leasequeue.jobs import dedup_takeover, events, row_updates
 from django_leasequeue.jobs.actions import (
     RERUN_FOR,
     add,
@@ -188,7 +188,7 @@ def _skip(
 def _again(now: datetime) -> dict[str, Any]:
     return {
         **new_round(),
-        **row_updates.event_by_user(row_updates.RETRIED, now),
+        **events.event_by_user(events.RETRIED, now),
         # A cancel by release 0.1.0 has left 0 in a limited job, too.
         "blocked": row_updates.unblocked(),
         "finished_at": None,
@@ -288,7 +288,7 @@ def _run_now(selection: Selection, rows: QuerySet[Job], ids: list[int]) -> RunNo
         found = selection.lock(delayed.values_list("pk", NOW))
         made_due = {pk for pk, _ in found}
         if made_due:
-            event = row_updates.event_by_user(row_updates.MADE_DUE, found[0][-1])
+            event = events.event_by_user(events.MADE_DUE, found[0][-1])
             _delayed(rows, made_due).update(run_at=db.DatabaseNow(), **event)
     others = set(ids) - made_due
     statuses = dict(rows.filter(pk__in=others).values_list("pk", "status"))

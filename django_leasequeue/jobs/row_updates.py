@@ -1,4 +1,4 @@
-"""The columns that several changes of a job's row write: outcome, new round, cancel, event, error.
+"""Build the column values that end a run, release or cancel a job, or start a new round.
 
 Where the order of columns matters, it is said there: MySQL assigns from left to right, so a
 later expression sees what an earlier one has written.
@@ -6,35 +6,40 @@ later expression sees what an earlier one has written.
 
 from __future__ import annotations
 
-import json
-import logging
-from collections.abc import Collection, Mapping
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
 from uuid import UUID
 
-from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import (
     Case,
     Expression,
     F,
-    Field,
     FloatField,
-    Func,
     QuerySet,
     SmallIntegerField,
     TextField,
     Value,
     When,
 )
-from django.db.models.functions import Coalesce, Concat, Right
-from django.db.models.sql.compiler import SQLCompiler
+from django.db.models.functions import Coalesce
 
-from django_leasequeue import db, origins
+from django_leasequeue import db
 from django_leasequeue.conf import conf
+from django_leasequeue.db.expressions import ValueByKey, text_by_key
 from django_leasequeue.fields import NOW, UTCDateTimeField
 from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.loggers import PackageLogger
+from django_leasequeue.jobs.error_list import describe_death, errors_with
+from django_leasequeue.jobs.events import (
+    BY_HAND,
+    CANCELLED,
+    LEASE_LOST,
+    RELEASED,
+    RESULT_NOT_STORED,
+    SUPERSEDED,
+    append_event,
+    event,
+    event_by_user,
+)
 from django_leasequeue.outcomes import (
     Cancelled,
     Failed,
@@ -49,16 +54,11 @@ from django_leasequeue.states import GROUP_WAITS, NO_DEPENDENCY_WAIT, Blocked, S
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-WORKERS_LOST = "django_leasequeue.exceptions.WorkersLost"
 _UNKNOWN_TASK = "django_leasequeue.exceptions.UnknownTask"
-# Characters of the name of a step.
-LONGEST_STEP = 255
 # The columns of a job that is not solo any more, since it has recorded something or starts anew.
 NOT_SOLO = {"recoveries": 0, "lost_alone": 0, "suspect": 0}
 # The columns that withdraw a request for another run.
 NO_RERUN = {"rerun": False, "next_args": None, "next_kwargs": None}
-Entry = dict[str, Any]
-logger = PackageLogger("django_leasequeue.jobs")
 
 
 # What the outcome of a run writes
@@ -158,14 +158,14 @@ def _pending(delay: timedelta) -> dict[str, Any]:
 
 def results_of(group: list[tuple[ClaimedJob, Outcome]]) -> Expression | None:
     """Return one expression for the results of all these successes."""
-    return _by_job(
+    return text_by_key(
         {job.id: done.result for job, done in group if isinstance(done, Succeeded)}
     )
 
 
 def progress_of(group: list[tuple[ClaimedJob, Outcome]]) -> Expression | None:
     """Return one expression for the progress of all these runs, each of which has some to store."""
-    return _by_job({job.id: job.unstored_progress for job, _ in group})
+    return text_by_key({job.id: job.unstored_progress for job, _ in group})
 
 
 def run_times_of(group: list[tuple[ClaimedJob, Outcome]]) -> dict[str, Any]:
@@ -178,37 +178,9 @@ def run_times_of(group: list[tuple[ClaimedJob, Outcome]]) -> dict[str, Any]:
     if not starts:
         return {}
     return {
-        "run_started_at": _ValueByKey(starts, UTCDateTimeField()),
-        "run_seconds": _ValueByKey(lengths, FloatField()),
+        "run_started_at": ValueByKey(starts, UTCDateTimeField()),
+        "run_seconds": ValueByKey(lengths, FloatField()),
     }
-
-
-def _by_job(texts: dict[int, str | None]) -> Expression | None:
-    """Return one expression for the texts of jobs by id; a text that is None becomes NULL."""
-    if len(set(texts.values())) > 1:
-        return _ValueByKey(texts, TextField())
-    [text] = set(texts.values())
-    return None if text is None else Value(text, output_field=TextField())
-
-
-class _ValueByKey(Func):
-    """The value that belongs to the row's primary key, else NULL.
-
-    Django takes longer to compile a When() than a worker takes to run a short job.
-    """
-
-    def __init__(self, values: Mapping[int, object], field: Field[Any, Any]) -> None:
-        super().__init__(F("pk"), output_field=field)
-        self._values = {pk: value for pk, value in values.items() if value is not None}
-
-    def as_sql(
-        self, compiler: SQLCompiler, connection: BaseDatabaseWrapper, *_: Any, **__: Any
-    ) -> tuple[str, Any]:
-        key, _ = compiler.compile(self.source_expressions[0])
-        cases = " ".join(f"WHEN {int(pk)} THEN %s" for pk in self._values)
-        prepare = self.output_field.get_db_prep_value
-        values = [prepare(value, connection) for value in self._values.values()]
-        return f"CASE {key} {cases} END", values
 
 
 # What follows a run without an outcome, and what ends or restarts a job
@@ -293,8 +265,8 @@ def release_columns(
 
 def _as_superseded(columns: dict[str, Any], by: int, at: datetime) -> dict[str, Any]:
     """Return the columns that end a run, changed so that they cancel the superseded job."""
-    line = Value(_event_line(SUPERSEDED, at, {"job": by}), output_field=TextField())
-    return {**columns, **cancelled(), **_with_line(line, columns.get("events"))}
+    event_column = append_event(columns.get("events"), SUPERSEDED, at, job=by)
+    return {**columns, **cancelled(), **event_column}
 
 
 def not_started() -> dict[str, Any]:
@@ -376,241 +348,3 @@ def without_limit_wait(limits: object) -> Case:
         default=F("blocked"),
         output_field=SmallIntegerField(),
     )
-
-
-# The list of errors on a job's row
-
-
-def errors_with(errors: object, entry: Entry, cap: int) -> list[Entry]:
-    """Return `errors` with `entry` added as the newest, and of these the `cap` newest.
-
-    An entry from repeatable() replaces one of its kind right before it and adds up their
-    "times", so that these are counted however small the cap is.
-    """
-    # The newest error is stored even where the list was broken by hand.
-    earlier = list(errors) if isinstance(errors, list) else []
-    if earlier and "times" in entry and _alike(earlier[-1], entry):
-        entry = {**entry, "times": earlier.pop()["times"] + entry["times"]}
-    return [*earlier, entry][-cap:] if cap else []
-
-
-def repeatable(entry: Entry, round: int) -> Entry:
-    """Return the entry as one that is counted together with its kind in the same round.
-
-    For errors that use up no attempt, and so need a limit of their own: see times_in_a_row().
-    """
-    return {**entry, "round": round, "times": 1}
-
-
-def times_in_a_row(errors: object, entry: Entry) -> int:
-    """Return how many of the newest errors in a row are of a repeatable entry's kind."""
-    last = errors[-1] if isinstance(errors, list) and errors else {}
-    return last["times"] if _alike(last, entry) else 0
-
-
-def _alike(last: object, entry: Entry) -> bool:
-    return (
-        isinstance(last, dict)
-        and isinstance(last.get("times"), int)
-        and last.get("exception_class") == entry["exception_class"]
-        and last.get("round") == entry["round"]
-    )
-
-
-def describe_death(
-    how: str,
-    *,
-    attempt: int,
-    worker: str,
-    at: datetime,
-    started_at: datetime | None = None,
-) -> Entry:
-    """Return the error entry for a worker that died or vanished while it ran the job.
-
-    `how`: what its supervisor saw, such as "killed by SIGKILL". `at`: when
-    that was seen; `started_at`: when it had claimed the job; aware datetimes.
-    """
-    entry: Entry = {
-        "exception_class": WORKERS_LOST,
-        "message": f"The worker was lost: {how}.",
-        "traceback": "",
-        "attempt": attempt,
-        "at": at.astimezone(UTC).isoformat(),
-        "worker": worker,
-        "death": how,
-    }
-    if started_at is not None:
-        entry["started_at"] = started_at.astimezone(UTC).isoformat()
-    return entry
-
-
-# The events on a job's row: what happened to it by hand or by accident
-#
-# One JSON object a line, the newest last. An update adds its line without reading the column.
-# Claims, settles and renewals add none, except where a job is given back.
-
-# Characters that are kept, some thirty entries. The oldest are cut off, if need be in the middle
-# of one.
-LONGEST = 4000
-# Characters, and bytes as JSON, of the reason in an event.
-LONGEST_REASON = (500, 1500)
-# Kinds of events. An event by a person has the origin besides.
-CANCELLED = "cancelled"
-CANCEL_REQUESTED = "cancel_requested"
-SUPERSEDED = "superseded"
-EXPIRED = "expired"
-RETRIED = "retried"
-MADE_DUE = "made_due"
-# The jobs that it follows have ended, so it may start.
-UNBLOCKED = "unblocked"
-# The task succeeded in this `round`, but its return value was dropped for this `reason`.
-RESULT_NOT_STORED = "result_not_stored"
-# With what it was before, by column, as `was`.
-CHANGED = "changed"
-# Given back unfinished by its worker; the values after it say why.
-RELEASED = "released"
-WORKER_STOPS = "worker_stops"
-NEIGHBOUR_TIMEOUT = "neighbour_timeout"
-WORKER_STALLED = "worker_stalled"
-LEASE_LOST = "lease_lost"
-BY_HAND = "by_hand"
-
-
-def event(kind: str, at: datetime, **facts: Any) -> dict[str, Any]:
-    """Return the column by which an update adds an event to its rows.
-
-    `at`: an aware datetime. `facts`: JSON values, short; those that are None are left out.
-    """
-    return _with_line(Value(_event_line(kind, at, facts), output_field=TextField()))
-
-
-def _event_line(kind: str, at: datetime, facts: dict[str, Any]) -> str:
-    known = {name: value for name, value in facts.items() if value is not None}
-    return _line({"kind": kind, "at": at.astimezone(UTC).isoformat(), **known})
-
-
-def _with_line(
-    line: Expression | None, before: Expression | None = None
-) -> dict[str, Any]:
-    if before is None:
-        before = Coalesce(F("events"), Value(""), output_field=TextField())
-    return {"events": Right(Concat(before, line, output_field=TextField()), LONGEST)}
-
-
-def _line(entry: dict[str, Any]) -> str:
-    return json.dumps(entry, separators=(",", ":")) + "\n"
-
-
-def log_changes(using: str, **ids_by_change: Collection[int]) -> None:
-    """Log a line for each job that was changed outside of a run, once that is committed."""
-    if not logger.isEnabledFor(logging.INFO):
-        return
-    by = origins.current_origin()
-
-    def write() -> None:
-        for change, ids in ids_by_change.items():
-            for pk in sorted(ids):
-                facts = {"job_id": pk, "change": change, "changed_by": by}
-                logger.info("Job %s: %s", pk, change.replace("_", " "), extra=facts)
-
-    if not db.on_commit(write, using=using):
-        write()
-
-
-def event_by_user(kind: str, at: datetime, **facts: Any) -> dict[str, Any]:
-    """Return event() with the origin of the present action, if it is known."""
-    return event(kind, at, by=origins.current_origin(), **facts)
-
-
-def events_by_user(
-    kind: str, at: datetime, facts: dict[int, dict[str, Any]]
-) -> dict[str, Any]:
-    """Return event_by_user() for rows whose facts differ, by id; no other row may get it."""
-    by = origins.current_origin()
-    lines: dict[int, str | None] = {
-        pk: _event_line(kind, at, {"by": by, **own}) for pk, own in facts.items()
-    }
-    return _with_line(_by_job(lines))
-
-
-def read(text: str | None) -> list[dict[str, Any]]:
-    """Return the entries of a row's events, oldest first, without lines that can't be read."""
-    found = []
-    for line in text.splitlines() if isinstance(text, str) else ():
-        try:
-            entry = json.loads(line)
-        except (ValueError, RecursionError):  # cut, or written by hand
-            continue
-        if isinstance(entry, dict) and isinstance(entry.get("kind"), str):
-            found.append(entry)
-    return found
-
-
-def reason_of_task(events: str | None) -> str | None:
-    """Return why a cancelled job's own task has cancelled it, "" for no reason; None if it did not.
-
-    `events`: the column of the job's row.
-    """
-    entries = read(events)
-    last = entries[-1] if entries else {}
-    reason = last.get("reason") if last.get("kind") == CANCELLED else None
-    return reason if isinstance(reason, str) else None
-
-
-def why_result_not_stored(events: str | None, round: int) -> str:
-    """Return why the result of this round was dropped; "" if the column `events` doesn't say."""
-    for entry in read(events):
-        if entry["kind"] == RESULT_NOT_STORED and entry.get("round") == round:
-            return str(entry.get("reason", ""))
-    return ""
-
-
-def had_stalled_worker(events: str | None) -> bool:
-    """Whether a job was ever released because its worker stalled. `events`: its row's column."""
-    return any(entry.get("why") == WORKER_STALLED for entry in read(events))
-
-
-def ended_by_expiry(events: str | None) -> bool:
-    """Whether a cancelled job was cancelled because it expired. `events`: the column of its row."""
-    return any(entry["kind"] == EXPIRED for entry in read(events)[-1:])
-
-
-def failure_before(events: str | None) -> dict[str, Any] | None:
-    """Return whose failure has cancelled a follower; None if something else has ended it.
-
-    "job" and "status" are of the job that did not succeed. "predecessor" is the one that this job
-    followed: the same, or a job further down the chain. If a job of a followed group was removed,
-    "group" names the group, and "job" is None.
-    """
-    last = (read(events) or [{}])[-1]
-    if last.get("kind") != CANCELLED or not last.keys() & {"predecessor", "group"}:
-        return None
-    failure = {name: last.get(name) for name in ("job", "status", "predecessor")}
-    return {**failure, "group": last["group"]} if "group" in last else failure
-
-
-def reason_of_cancel(events: str | None) -> str | None:
-    """Return why a job was cancelled, for an exception's message; None if no reason is kept."""
-    failure = failure_before(events)
-    if failure is None:
-        return EXPIRED if ended_by_expiry(events) else reason_of_task(events)
-    if "group" in failure:
-        return (
-            f"it follows the group {failure['group']!r}, from which a job was removed"
-        )
-    verb = "has" if failure["status"] == Status.FAILED else "was"
-    return f"it follows job {failure['job']}, which {verb} {failure['status']}"
-
-
-def without_data(events: str | None, hidden: str) -> str | None:
-    """Return the column `events` with `hidden` in place of a task's reasons and former arguments.
-
-    Without lines that can't be read: one that was cut may be the end of a reason.
-    """
-    entries = read(events)
-    for entry in entries:
-        if entry.get("reason"):
-            entry["reason"] = hidden
-        if isinstance(was := entry.get("was"), dict):
-            was.update(dict.fromkeys(was.keys() & {"args", "kwargs"}, hidden))
-    return "".join(map(_line, entries)) or None

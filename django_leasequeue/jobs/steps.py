@@ -37,6 +37,9 @@ from django_leasequeue.jobs.row_updates import NOT_SOLO
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Step
 
+# Characters of the name of a step.
+LONGEST_STEP = 255
+
 # Seconds for which a write of progress waits for a lock and is repeated through passing trouble;
 # the next one comes soon.
 RERUN_FOR = 1.0

@@ -18,7 +18,7 @@ from django.db.models.functions import Coalesce, Greatest
 
 from django_leasequeue import clock, db
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs import deferred, row_updates
+from django_leasequeue.jobs import action_log, deferred, events, row_updates
 from django_leasequeue.jobs.actions import RERUN_FOR, ROWS, batches
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks.job_spec import PreparedJob
@@ -118,10 +118,8 @@ def _supersede(
                 )
                 columns = {**row_updates.NO_RERUN, "superseded_by": newer}
             else:
-                event = row_updates.event_by_user(
-                    row_updates.SUPERSEDED, locked[0][-1], job=by
-                )
+                event = events.event_by_user(events.SUPERSEDED, locked[0][-1], job=by)
                 columns = {**row_updates.cancelled(), **event}
-                row_updates.log_changes(rows.db, superseded=some)
+                action_log.log_changes(rows.db, superseded=some)
             db.with_ids(rows, some, status=status).update(**columns)
     return {pk for pk, *_ in locked}

@@ -24,7 +24,7 @@ from django_leasequeue.exceptions import (
     WaitInTransaction,
     WaitTimeout,
 )
-from django_leasequeue.jobs import expiry, row_updates
+from django_leasequeue.jobs import events, expiry
 from django_leasequeue.jobs.identity import same_job
 from django_leasequeue.states import FINAL, Status
 
@@ -140,7 +140,7 @@ def _any_unfinished(
 def result_of(job: Job) -> Any:
     """Return the result of a job that has ended, or raise JobFailed or JobWasCancelled."""
     if job.status == Status.CANCELLED:
-        raise JobWasCancelled(job.pk, row_updates.reason_of_cancel(job.events) or "")
+        raise JobWasCancelled(job.pk, events.reason_of_cancel(job.events) or "")
     if job.status == Status.FAILED:
         raise _failure(job)
     return job.result

@@ -16,7 +16,7 @@ from django.utils.translation import ngettext
 from django_leasequeue import db
 from django_leasequeue.claim_order import earlier_in_lane
 from django_leasequeue.concurrency import Limit, limits_of, lines, read_limits, slots
-from django_leasequeue.jobs import row_updates
+from django_leasequeue.jobs import events
 from django_leasequeue.jobs.causes import (
     Cause,
     JobView,
@@ -104,7 +104,7 @@ def _gone(rows: QuerySet[Job], pk: Any) -> Cause:
 def _outdated_failure(view: JobView) -> list[Cause]:
     """Return what stops a cancelled follower now, if the job to blame has changed since."""
     job = view.job
-    failure = row_updates.failure_before(job.events)
+    failure = events.failure_before(job.events)
     if job.status != Status.CANCELLED or failure is None:
         return []
     if followers.lasting_failures(view.rows, {job.pk: failure}):

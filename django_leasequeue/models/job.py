@@ -28,7 +28,7 @@ from django_leasequeue.fields import (
 from django_leasequeue.history import Event
 from django_leasequeue.jobs.causes import Cause
 from django_leasequeue.jobs.identity import identity_of, same_job
-from django_leasequeue.jobs.row_updates import LONGEST_STEP
+from django_leasequeue.jobs.steps import LONGEST_STEP
 from django_leasequeue.jobs.wait import result_of, timeout_error, wait_for
 from django_leasequeue.managers import JobManager, JobQuerySet, alters_data
 from django_leasequeue.origins import LONGEST_ORIGIN
@@ -148,7 +148,7 @@ class Job(models.Model):
     dispatched_by = models.CharField(
         _("dispatched by"), max_length=LONGEST_ORIGIN, null=True
     )
-    # What happened to it by hand or by accident, see jobs/row_updates.py; null until then.
+    # What happened to it by hand or by accident, see jobs/events.py; null until then.
     events = models.TextField(_("events"), null=True)
     # All limits of a job that has a rate or several concurrency keys: see concurrency.Limit.
     limits = JSONTextField(_("limits"), null=True)

@@ -21,7 +21,7 @@ from django.db.models import Count, Max, Min, Q, QuerySet
 
 from django_leasequeue import clock, db
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs import row_updates
+from django_leasequeue.jobs import action_log, events, row_updates
 from django_leasequeue.jobs.actions import batches
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.workflows import dependencies, removed_members
@@ -324,14 +324,14 @@ def _end_waits(
             facts[pk] = {**facts[predecessor], "predecessor": predecessor}
     guard = {"status": Status.PENDING, "blocked": Blocked.AWAITS_JOBS}
     if ready:
-        event = row_updates.event(row_updates.UNBLOCKED, locked[0][-1])
+        event = events.event(events.UNBLOCKED, locked[0][-1])
         db.with_ids(rows, ready, **guard).update(
             blocked=row_updates.unblocked(), unblocked_at=db.DatabaseNow(), **event
         )
     if facts:
-        events = row_updates.events_by_user(row_updates.CANCELLED, locked[0][-1], facts)
-        db.with_ids(rows, facts, **guard).update(**row_updates.cancelled(), **events)
-        row_updates.log_changes(rows.db, cancelled=facts)
+        event = events.events_by_user(events.CANCELLED, locked[0][-1], facts)
+        db.with_ids(rows, facts, **guard).update(**row_updates.cancelled(), **event)
+        action_log.log_changes(rows.db, cancelled=facts)
     return _EndedWaits(ready, set(facts), {pk for pk, *_ in locked} - waiting.keys())
 
 
@@ -351,9 +351,8 @@ def _confirm_failures(
     confirmed = {(pk, status) for pk, status, _ in locked}
     inherited = {
         pk: failure
-        for pk, status, events in locked
-        if status == Status.CANCELLED
-        and (failure := row_updates.failure_before(events))
+        for pk, status, text in locked
+        if status == Status.CANCELLED and (failure := events.failure_before(text))
     }
     # A failure further up the chain is no longer the cause once that job has been retried.
     lasting = lasting_failures(rows, inherited)

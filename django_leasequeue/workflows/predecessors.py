@@ -8,7 +8,7 @@ from django.db.models import Expression, ExpressionWrapper, F, QuerySet, TextFie
 
 from django_leasequeue.exceptions import JobGone, ResultNotStored, Snooze
 from django_leasequeue.fields import BrokenJSON, read_json
-from django_leasequeue.jobs.row_updates import why_result_not_stored
+from django_leasequeue.jobs.events import why_result_not_stored
 from django_leasequeue.jobs.wait import result_of
 from django_leasequeue.states import Status
 from django_leasequeue.workflows.dependencies import REMOVED, UNFINISHED, table

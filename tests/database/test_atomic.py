@@ -19,7 +19,7 @@ from django.db import (
 from django_leasequeue import Cancel, Discard, Retry, Snooze
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobRunAborted
-from django_leasequeue.jobs.row_updates import errors_with
+from django_leasequeue.jobs.error_list import errors_with
 from django_leasequeue.jobs.settle import SettleResult, Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import (

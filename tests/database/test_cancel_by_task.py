@@ -8,7 +8,7 @@ import pytest
 from django_leasequeue import Cancel, Dedup, run_job
 from django_leasequeue.exceptions import JobWasCancelled
 from django_leasequeue.history import Kind
-from django_leasequeue.jobs import row_updates
+from django_leasequeue.jobs import events
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.signals import job_settled
@@ -84,7 +84,7 @@ def test_a_long_reason_leaves_room_for_other_events(part):
 
     job = cancelled(withdraw)
     event, cause = told(job)
-    assert len(row(job)["events"]) < row_updates.LONGEST / 2
+    assert len(row(job)["events"]) < events.LONGEST / 2
     assert len(event.words) < 300 and len(cause.sentence) < 300
     assert event.data["reason"] in event.words + event.detail
 
@@ -135,7 +135,7 @@ def test_jobs_that_are_alike_go_in_one_update():
     with statements() as sent:
         Job.objects.settle(list(zip(jobs, outcomes, strict=True)))
     assert sum(sql.startswith("UPDATE") and "last_token" in sql for sql in sent) == 3
-    reasons = [row_updates.reason_of_task(row(job)["events"]) for job in jobs]
+    reasons = [events.reason_of_task(row(job)["events"]) for job in jobs]
     assert reasons == ["one", "two", "one", None]
 
 
@@ -166,7 +166,7 @@ def test_what_the_task_hides(caplog):
 
 def test_a_cut_line_shows_no_rest_of_a_reason():
     line = json.dumps({"kind": "cancelled", "reason": "secret"})
-    hidden = row_updates.without_data(f'secret"}}\n{line}\n', HIDDEN)
-    assert row_updates.read(hidden) == [{"kind": "cancelled", "reason": HIDDEN}]
+    hidden = events.without_data(f'secret"}}\n{line}\n', HIDDEN)
+    assert events.read(hidden) == [{"kind": "cancelled", "reason": HIDDEN}]
     assert "secret" not in hidden
-    assert row_updates.without_data(None, HIDDEN) is None
+    assert events.without_data(None, HIDDEN) is None

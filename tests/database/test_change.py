@@ -11,7 +11,7 @@ from django.test import override_settings
 from django_leasequeue import Concurrency, Dedup, dispatched_by
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import UnknownTask
-from django_leasequeue.jobs import actions, change, row_updates
+from django_leasequeue.jobs import actions, change, events
 from django_leasequeue.models import Job
 from django_leasequeue.time_formats import local_time
 from tests.admin.pages import step_of
@@ -44,7 +44,7 @@ def differing(job, before):
     """Return the columns of the job that are not as before, but for its events."""
     after = row(job)
     return {name: after[name] for name in after if after[name] != before[name]} | {
-        "events": row_updates.read(after["events"])
+        "events": events.read(after["events"])
     }
 
 
@@ -405,7 +405,7 @@ def test_jobs_that_differed_share_statements():
             chosen(*jobs).change(priority=50, queue="mail", delay=60)
         counts.append(len(seen))
         for job in jobs:
-            [noted] = row_updates.read(row(job)["events"])
+            [noted] = events.read(row(job)["events"])
             was = {"priority": job.priority, "run_at": job.run_at.isoformat()}
             assert noted["was"] == {"queue": "default", **was}
     assert counts[0] == counts[1]
@@ -414,7 +414,7 @@ def test_jobs_that_differed_share_statements():
 def test_long_arguments_leave_room_for_other_events():
     job = JobFactory(args=["é" * change.LONGEST_DATA, 2])
     chosen(job).change(args=[3, 4])
-    [noted] = row_updates.read(row(job)["events"])
+    [noted] = events.read(row(job)["events"])
     assert noted["was"] == {"args": "…"}
 
 
@@ -430,7 +430,7 @@ def test_what_the_task_hides_is_not_kept():
 @pytest.mark.parametrize("was", [None, 7, {}, {"x": [1]}, {"priority": {}}])
 def test_an_event_that_is_odd_is_shown(was):
     job = JobFactory()
-    noted = row_updates.event("changed", dt.datetime.now(dt.UTC), was=was)
+    noted = events.event("changed", dt.datetime.now(dt.UTC), was=was)
     chosen(job).update(**noted)
     assert any(one.kind == "changed" for one in job.timeline())
 
@@ -466,4 +466,4 @@ def test_a_change_that_ends_at_any_statement_is_whole_or_undone():
     assert passed > 3
     after = row(job)
     assert (after["queue"], after["priority"], after["dedup_id"]) == ("mail", 5, "k")
-    assert len(row_updates.read(after["events"])) == 1
+    assert len(events.read(after["events"])) == 1

@@ -8,7 +8,7 @@ import pytest
 from django.db import OperationalError, connection, transaction
 
 from django_leasequeue import Concurrency, Dedup, db, dispatched_by
-from django_leasequeue.jobs import row_updates
+from django_leasequeue.jobs import events
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.testing import run_jobs
@@ -194,7 +194,7 @@ def test_the_event_names_the_origin_of_the_call():
     job, _ = running()
     with transaction.atomic(), dispatched_by("ann"):
         job.cancel()
-    assert row_updates.read(row(job)["events"])[-1]["by"] == "ann"
+    assert events.read(row(job)["events"])[-1]["by"] == "ann"
 
 
 @pytest.mark.django_db

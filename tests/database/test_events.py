@@ -5,7 +5,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from django_leasequeue import Concurrency, dispatched_by
-from django_leasequeue.jobs import cancel, row_updates
+from django_leasequeue.db import expressions
+from django_leasequeue.jobs import cancel, events
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Released, Succeeded
 from tests.support.factories import JobFactory
@@ -17,7 +18,7 @@ NOON = datetime(2026, 7, 1, 12, tzinfo=UTC)
 
 def events_of(job):
     """Return the events of a job, without their times, which are near its newest."""
-    found = row_updates.read(row(job)["events"])
+    found = events.read(row(job)["events"])
     for event in found:
         at = datetime.fromisoformat(event.pop("at"))
         assert timedelta(-1) < at - row(job)["created_at"] < timedelta(1)
@@ -96,7 +97,7 @@ def test_given_back():
     """Why, by whom, and since when that one had it; all of a token in one statement."""
     jobs = JobFactory.create_batch(2)
     held = claim()
-    Job.objects.release(held[0].token, why=row_updates.WORKER_STOPS)
+    Job.objects.release(held[0].token, why=events.WORKER_STOPS)
     since = row(jobs[0])["last_attempted_at"].isoformat()
     told = {"worker": held[0].worker, "started_at": since, "why": "worker_stops"}
     assert [events_of(job) for job in jobs] == [[{"kind": "released", **told}]] * 2
@@ -105,7 +106,7 @@ def test_given_back():
 def test_given_back_from_a_claim_of_several_priorities():
     """Each since its own part of the claim: another time would read like another claim."""
     jobs = [JobFactory(priority=priority) for priority in (0, 1)]
-    Job.objects.release(claim()[0].token, why=row_updates.WORKER_STOPS)
+    Job.objects.release(claim()[0].token, why=events.WORKER_STOPS)
     for job in jobs:
         [event] = events_of(job)
         assert event["started_at"] == row(job)["last_attempted_at"].isoformat()
@@ -156,11 +157,11 @@ def test_the_newest_are_kept():
     """Within bounds, whatever the texts and their number; a piece of the oldest is passed over."""
     job = JobFactory(scheduled=True)
     for number in range(60):
-        noted = row_updates.event("made_due", NOON, by=f"é {number:02}" + "x" * 60)
+        noted = events.event("made_due", NOON, by=f"é {number:02}" + "x" * 60)
         chosen(job).update(**noted)
     text = row(job)["events"]
-    assert len(text) == row_updates.LONGEST and not text.startswith("{")
-    found = row_updates.read(text)
+    assert len(text) == events.LONGEST and not text.startswith("{")
+    found = events.read(text)
     assert 20 < len(found) < 60
     assert found[-1]["by"].startswith("é 59")
 
@@ -169,12 +170,12 @@ def test_the_newest_are_kept():
     "text", ["", "{", "null\n7\n[]\n{}", '{"kind": 7}', "[" * 9999]
 )
 def test_what_other_code_wrote(text):
-    assert row_updates.read(text) == [] == row_updates.read(None)
+    assert events.read(text) == [] == events.read(None)
 
 
 def test_django_compiles_no_expression_for_each_job_of_an_update():
     """That would take most of the time of short jobs that report progress."""
     few, many = (
-        row_updates._by_job({pk: str(pk) for pk in range(n)}) for n in (2, 200)
+        expressions.text_by_key({pk: str(pk) for pk in range(n)}) for n in (2, 200)
     )
     assert len(list(many.flatten())) == len(list(few.flatten()))

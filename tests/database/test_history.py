@@ -13,7 +13,7 @@ from django_leasequeue.backoff import Fixed
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobFailed
 from django_leasequeue.history import Kind
-from django_leasequeue.jobs import row_updates
+from django_leasequeue.jobs import events
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import RetryLater, Snoozed, Succeeded
 from django_leasequeue.testing import run_jobs
@@ -203,13 +203,13 @@ def test_a_lease_that_is_renewed():
 @pytest.mark.parametrize(
     ("why", "words"),
     [
-        (row_updates.WORKER_STOPS, f"Released by {WORKER}, which was stopped."),
+        (events.WORKER_STOPS, f"Released by {WORKER}, which was stopped."),
         (
-            row_updates.NEIGHBOUR_TIMEOUT,
+            events.NEIGHBOUR_TIMEOUT,
             f"Released: {WORKER} was killed because another of",
         ),
         (
-            row_updates.LEASE_LOST,
+            events.LEASE_LOST,
             f"Released by {WORKER}, which could not confirm",
         ),
         ("of a later release", "Released."),

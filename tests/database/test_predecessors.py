@@ -7,7 +7,7 @@ from django.db.models import TextField, Value
 
 from django_leasequeue import Group
 from django_leasequeue.exceptions import ResultNotStored
-from django_leasequeue.jobs import row_updates
+from django_leasequeue.jobs import events
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.testing import run_jobs, simulate_crash
@@ -63,7 +63,7 @@ def test_the_cause_is_stored_without_redacted_arguments():
     with returning({"hunter2": Decimal(1)}, redact=["secret"]) as task:
         job, _ = task.dispatch("hunter2")
         run_jobs()
-    [event] = row_updates.read(row(job)["events"])
+    [event] = events.read(row(job)["events"])
     assert (event["kind"], event["round"]) == ("result_not_stored", 1)
     assert "Decimal" in event["reason"]
     assert "hunter2" not in event["reason"]

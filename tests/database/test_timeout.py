@@ -7,7 +7,7 @@ import pytest
 from django.db import connection, transaction
 
 from django_leasequeue import clock
-from django_leasequeue.jobs.row_updates import describe_death
+from django_leasequeue.jobs.error_list import describe_death
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Failed, RetryLater, Succeeded
 from django_leasequeue.states import Status

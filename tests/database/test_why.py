@@ -9,7 +9,7 @@ from asgiref.sync import async_to_sync
 from django.db import connection
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import row_updates, why
+from django_leasequeue.jobs import error_list, why
 from django_leasequeue.jobs.causes import Cause, Kind, read_view
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.models.worker import LIVE_FOR
@@ -255,7 +255,7 @@ def test_a_snooze_is_no_retry(worker):
 def test_unknown_task(worker):
     def unknown(claimed):
         entry = error_of(claimed, exception_class="…exceptions.UnknownTask")
-        told = row_updates.repeatable(entry, claimed.round)
+        told = error_list.repeatable(entry, claimed.round)
         return RetryLater(timedelta(seconds=30), told, counted=False)
 
     cause = only(ran(unknown), Kind.UNKNOWN_TASK)

@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from django_leasequeue.jobs.row_updates import (
+from django_leasequeue.jobs.error_list import (
     describe_death,
     errors_with,
     repeatable,

@@ -19,7 +19,7 @@ from django.utils.translation import gettext_lazy
 
 from django_leasequeue import Cancel, Discard, Retry, Snooze
 from django_leasequeue.backoff import Fixed
-from django_leasequeue.jobs.row_updates import errors_with
+from django_leasequeue.jobs.error_list import errors_with
 from django_leasequeue.outcomes import (
     Cancelled,
     Failed,

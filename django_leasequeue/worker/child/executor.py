@@ -16,7 +16,7 @@ from uuid import UUID
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import UnknownTask
-from django_leasequeue.jobs import row_updates
+from django_leasequeue.jobs import events
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.settle import SettleResult, Verdict
 from django_leasequeue.models import Job
@@ -206,7 +206,7 @@ class Executor:
                 written = SettleResult(Verdict.WRITTEN)
                 self._settled([(run, callbacks.run_ended(run, success, written))])
             elif give_back:
-                self._settler.put(run, Released(why=row_updates.WORKER_STOPS))
+                self._settler.put(run, Released(why=events.WORKER_STOPS))
             elif run.span is not None:
                 run.span.end(Released())
         return len(left) - self._in_on_commit
@@ -333,7 +333,7 @@ class Executor:
                 partial(self._abegin, run),
             )
         except asyncio.CancelledError:
-            outcome = Released(why=row_updates.WORKER_STOPS)
+            outcome = Released(why=events.WORKER_STOPS)
         except BaseException as error:
             outcome = _broken(run, error)
         finally:

@@ -17,7 +17,7 @@ from django.db import Error, transaction
 
 from django_leasequeue import db, origins
 from django_leasequeue.db.transactions import read_committed
-from django_leasequeue.jobs import row_updates
+from django_leasequeue.jobs import error_list
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.settle import SettleResult, Verdict, why_not_written
 from django_leasequeue.models import Job
@@ -210,8 +210,8 @@ class _Attempt:
         database_causes = (db.is_transient, db.is_connection_lost, db.is_unwritable)
         if any(is_cause(error, connection) for is_cause in database_causes):
             # Neither the task nor its data is at fault, and nothing of the run is left.
-            entry = row_updates.repeatable(error_entry(self.job, error), self.job.round)
-            if row_updates.times_in_a_row(self.job.errors, entry) < _UNDONE_TIMES:
+            entry = error_list.repeatable(error_entry(self.job, error), self.job.round)
+            if error_list.times_in_a_row(self.job.errors, entry) < _UNDONE_TIMES:
                 wait = timedelta(seconds=random.uniform(0, _UNDONE_DELAY))
                 return RetryLater(wait, entry, counted=False)
         return failure(self.job, self.call.task, error)

@@ -43,7 +43,7 @@ from django_leasequeue.exceptions import (
     UnsupportedResult,
     WorkersLost,
 )
-from django_leasequeue.jobs import row_updates
+from django_leasequeue.jobs import error_list, events
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import (
     Cancelled,
@@ -92,7 +92,7 @@ def outcome_of_value(
     if problem is None:
         return Succeeded(text)
     # The message may quote keys of the value.
-    problem = clean_text(redactor(job)(problem), *row_updates.LONGEST_REASON)
+    problem = clean_text(redactor(job)(problem), *events.LONGEST_REASON)
     line = " succeeded, but its return value could not be stored: %s"
     log_about(logger.warning, job, line, problem, problem=problem)
     return Succeeded(None, problem)
@@ -185,8 +185,8 @@ def after_outage(
     if context.database is None or not db.comes_of_outage(error, context.database):
         return None
     context.lost_database = True
-    described = row_updates.repeatable(error_entry(job, error), job.round)
-    times = row_updates.times_in_a_row(job.errors, described)
+    described = error_list.repeatable(error_entry(job, error), job.round)
+    times = error_list.times_in_a_row(job.errors, described)
     if times >= max_recoveries(job, task):
         return None
     wait = delay_after(Exponential(), times) if times else timedelta(0)
@@ -254,7 +254,7 @@ def snoozed(job: ClaimedJob, task: TaskOptions, delay: Any) -> Outcome:
 def cancelled_by_task(job: ClaimedJob, reason: Any) -> Cancelled:
     """Return the outcome of a task that raised Cancel, without what the task hides."""
     text = "" if reason is None else redactor(job)(message_of(reason))
-    return Cancelled(clean_text(text.strip(), *row_updates.LONGEST_REASON))
+    return Cancelled(clean_text(text.strip(), *events.LONGEST_REASON))
 
 
 def transaction_left_open(
@@ -283,11 +283,11 @@ def unknown_task(job: ClaimedJob, error: UnknownTask) -> Outcome:
 
     Another process may have the task, or will have it after its deploy.
     """
-    described = row_updates.repeatable(error_entry(job, error), job.round)
+    described = error_list.repeatable(error_entry(job, error), job.round)
     described["message"] += (
         " A worker keeps running the code that it started with: restart it after a deploy."
     )
-    if row_updates.times_in_a_row(job.errors, described) < UNKNOWN_TASK_TIMES:
+    if error_list.times_in_a_row(job.errors, described) < UNKNOWN_TASK_TIMES:
         return RetryLater(UNKNOWN_TASK_DELAY, described, counted=False)
     return replace(failed(job, error, counted=False), error=described)
 
@@ -308,7 +308,7 @@ def workers_lost(job: ClaimedJob, limit: int) -> Failed:
     return failed(job, error, counted=False)
 
 
-def error_entry(job: ClaimedJob, error: BaseException) -> row_updates.Entry:
+def error_entry(job: ClaimedJob, error: BaseException) -> error_list.Entry:
     """Return an error as it is stored among the job's errors, without what its task hides."""
     return describe_error(
         error,

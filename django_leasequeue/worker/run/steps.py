@@ -24,8 +24,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import JobRunAborted, StepRefused
 from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.row_updates import LONGEST_STEP
-from django_leasequeue.jobs.steps import step_names, step_result
+from django_leasequeue.jobs.steps import LONGEST_STEP, step_names, step_result
 from django_leasequeue.storable_text import breaks_databases
 from django_leasequeue.tasks import serialization
 from django_leasequeue.worker.liveness import Paused

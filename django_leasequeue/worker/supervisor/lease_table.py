@@ -13,7 +13,7 @@ from typing import Any
 from uuid import UUID
 
 from django_leasequeue import clock
-from django_leasequeue.jobs import row_updates
+from django_leasequeue.jobs import events
 from django_leasequeue.jobs.claimed_job import LeaseTerms
 from django_leasequeue.jobs.settle import Verdict
 from django_leasequeue.managers import JobQuerySet
@@ -269,8 +269,8 @@ class OrphanedJobs:
     def _event_reason(self) -> str | None:
         """The reason for the jobs' history; None for jobs that had no part in a death."""
         if self._was_killed:
-            return row_updates.NEIGHBOUR_TIMEOUT
-        return None if self.death else row_updates.WORKER_STOPS
+            return events.NEIGHBOUR_TIMEOUT
+        return None if self.death else events.WORKER_STOPS
 
     def take_killed(self) -> list[KilledRun]:
         """Return the runs whose outcome has been stored since the last call."""
@@ -312,7 +312,7 @@ class OrphanedJobs:
             was_solo = len(self._started) == 1
             started = {pk for own, pk in self._started if own == token}
             if spared := self._spared(mine, token, started):
-                self.ids |= jobs.release(token, spared, why=row_updates.WORKER_STALLED)
+                self.ids |= jobs.release(token, spared, why=events.WORKER_STALLED)
             self.ids |= jobs.release(
                 token,
                 started - spared,
@@ -335,9 +335,7 @@ class OrphanedJobs:
             return set()
         ids = [pk for pk in started if (token, pk) not in self._lost_to_stall]
         found = rows.filter(pk__in=ids).values_list("pk", "events")
-        return {
-            pk for pk, events in found if not row_updates.had_stalled_worker(events)
-        }
+        return {pk for pk, text in found if not events.had_stalled_worker(text)}
 
     def _settle(self, late: TimedOutRun, database: str) -> bool:
         """Settle an overdue run; return False if that has to wait, since its row is locked."""
