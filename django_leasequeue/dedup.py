@@ -107,7 +107,7 @@ def as_dedup(wanted: str | Dedup | None) -> Dedup | None:
     return Dedup(wanted)
 
 
-def with_window(rows: models.QuerySet[Any]) -> models.QuerySet[Any]:
+def with_window(rows: models.QuerySet[Job]) -> models.QuerySet[Job]:
     """Return jobs with `in_window`: whether their dedup window lasts; and `has_expired`."""
     return rows.annotate(
         in_window=Q(dedup_until__gt=db.DatabaseNow()), has_expired=expired()

@@ -17,6 +17,7 @@ from django_leasequeue.concurrency import slots
 from django_leasequeue.fields import NOW, UTCDateTimeField
 from django_leasequeue.jobs import deferred
 from django_leasequeue.jobs.actions import RERUN_FOR, batches, in_batches
+from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.jobs.events import CANCEL_REQUESTED, CANCELLED, event_by_user
 from django_leasequeue.jobs.row_updates import NO_RERUN, cancelled
 from django_leasequeue.jobs.selection import Selection
@@ -108,11 +109,11 @@ def _ask(rows: QuerySet[Job], ids: list[int]) -> None:
     slots.freed_on_commit(rows, keys)
 
 
-def _cancelled(now: datetime) -> dict[str, Any]:
+def _cancelled(now: datetime) -> JobColumns:
     return {**cancelled(), **event_by_user(CANCELLED, now)}
 
 
-def _asked(now: datetime) -> dict[str, Any]:
+def _asked(now: datetime) -> JobColumns:
     since = Coalesce(
         F("cancel_requested_at"), db.DatabaseNow(), output_field=UTCDateTimeField()
     )

@@ -27,7 +27,7 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.time_formats import local_time, with_isoformat
 
 if TYPE_CHECKING:
-    from django_leasequeue.models import Job
+    from django_leasequeue.models import Job, Queue, Worker
 
 # Live workers that are read; where there are more, none is said to be missing.
 MOST_WORKERS = 1000
@@ -113,7 +113,8 @@ class JobView:
     @cached_property
     def live(self) -> list[tuple[str, Any, Any, Any]]:
         """Name, queues, exclusions and tasks of live workers, at most MOST_WORKERS + 1."""
-        live = self._model("Worker").live().order_by()
+        model: type[Worker] = db.get_sibling_model(self.rows.model, "Worker")
+        live = model.objects.using(self.rows.db).live().order_by()
         columns = live.values_list("name", "queues", "exclude", "tasks")
         return list(columns[: MOST_WORKERS + 1])
 
@@ -134,20 +135,21 @@ class JobView:
     @cached_property
     def pause(self) -> dict[str, Any] | None:
         """When, by whom and why the job's queue was paused; None if it is not."""
-        paused = self._model("Queue").paused().filter(pk=self.job.queue).order_by()
+        model: type[Queue] = db.get_sibling_model(self.rows.model, "Queue")
+        paused = (
+            model.objects.using(self.rows.db)
+            .paused()
+            .filter(pk=self.job.queue)
+            .order_by()
+        )
         found = list(paused.values("paused_at", "paused_by", "reason")[:1])
-        return found[0] if found else None
+        return dict(found[0]) if found else None
 
     @cached_property
     def obstacles(self) -> list[Obstacle]:
         """Everything that holds the job back, including a pause of its queue."""
         paused_queues = [self.job.queue] if self.pause else []
         return get_obstacles(self.job, self.now, paused_queues)
-
-    def _model(self, name: str) -> Any:
-        # By name, since the models import this file.
-        model = self.rows.model._meta.apps.get_model("leasequeue", name)
-        return model.objects.using(self.rows.db)
 
 
 def read_view(rows: QuerySet[Job], identity: dict[str, Any]) -> JobView | None:
@@ -229,7 +231,7 @@ def _failed(job: Job, data: dict[str, Any], words: dict[str, Any]) -> Cause:
     return Cause(Kind.FAILED, sentence % {**words, "error": in_short(error)}, facts)
 
 
-def last_error(errors: Any) -> dict[str, Any]:
+def last_error(errors: object) -> dict[str, Any]:
     """Return class, message and instant of the newest error; "" for what is not there."""
     last = errors[-1] if isinstance(errors, list) and errors else None
     last = last if isinstance(last, dict) else {}
@@ -391,7 +393,7 @@ def _task_missing(view: JobView) -> list[Cause]:
     return [Cause(Kind.TASK_MISSING, sentence % data, data)]
 
 
-def has(tasks: Any, names: Iterable[str]) -> bool:
+def has(tasks: object, names: Iterable[str]) -> bool:
     """Whether a worker with these tasks has one of the names; yes if its tasks are not known."""
     return not isinstance(tasks, list) or not set(names).isdisjoint(map(str, tasks))
 

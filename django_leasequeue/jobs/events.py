@@ -20,6 +20,7 @@ from django.db.models.functions import Coalesce, Concat, Right
 
 from django_leasequeue import origins
 from django_leasequeue.db.expressions import text_by_key
+from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.states import Status
 
 if TYPE_CHECKING:
@@ -53,7 +54,7 @@ LEASE_LOST = "lease_lost"
 BY_HAND = "by_hand"
 
 
-def event(kind: str, at: datetime, **facts: Any) -> dict[str, Any]:
+def event(kind: str, at: datetime, **facts: Any) -> JobColumns:
     """Return the column by which an update adds an event to its rows.
 
     `at`: an aware datetime. `facts`: JSON values, short; those that are None are left out.
@@ -63,7 +64,7 @@ def event(kind: str, at: datetime, **facts: Any) -> dict[str, Any]:
 
 def append_event(
     before: Expression | None, kind: str, at: datetime, /, **facts: Any
-) -> dict[str, Any]:
+) -> JobColumns:
     """Return event() for an update that may already set the column to `before`."""
     line = Value(_event_line(kind, at, facts), output_field=TextField())
     return _with_line(line, before)
@@ -74,9 +75,7 @@ def _event_line(kind: str, at: datetime, facts: dict[str, Any]) -> str:
     return _line({"kind": kind, "at": at.astimezone(UTC).isoformat(), **known})
 
 
-def _with_line(
-    line: Expression | None, before: Expression | None = None
-) -> dict[str, Any]:
+def _with_line(line: Expression | None, before: Expression | None = None) -> JobColumns:
     if before is None:
         before = Coalesce(F("events"), Value(""), output_field=TextField())
     return {"events": Right(Concat(before, line, output_field=TextField()), LONGEST)}
@@ -86,14 +85,14 @@ def _line(entry: dict[str, Any]) -> str:
     return json.dumps(entry, separators=(",", ":")) + "\n"
 
 
-def event_by_user(kind: str, at: datetime, **facts: Any) -> dict[str, Any]:
+def event_by_user(kind: str, at: datetime, **facts: Any) -> JobColumns:
     """Return event() with the origin of the present action, if it is known."""
     return event(kind, at, by=origins.current_origin(), **facts)
 
 
 def events_by_user(
     kind: str, at: datetime, facts: dict[int, dict[str, Any]]
-) -> dict[str, Any]:
+) -> JobColumns:
     """Return event_by_user() for rows whose facts differ, by id; no other row may get it."""
     by = origins.current_origin()
     lines: dict[int, str | None] = {

@@ -92,9 +92,7 @@ def refuse_if_holder_is_due_too_late(
 
 def checks_of(rows: QuerySet[Job]) -> QuerySet[Expiry]:
     """Return the rows of Expiry in the database of these jobs."""
-    # By name, since the models import this file.
-    meta = rows.model._meta
-    return QuerySet(meta.apps.get_model(meta.app_label, "Expiry"), using=rows.db)
+    return QuerySet(db.get_sibling_model(rows.model, "Expiry"), using=rows.db)
 
 
 def due_checks(rows: QuerySet[Job]) -> QuerySet[Expiry]:

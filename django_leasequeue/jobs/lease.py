@@ -22,6 +22,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.jobs import deferred
 from django_leasequeue.jobs.actions import in_batches
 from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.jobs.events import BY_HAND
 from django_leasequeue.jobs.row_updates import (
     RunningJobRow,
@@ -246,7 +247,7 @@ def _written(
     token: UUID,
     ids: set[int],
     buffer: float,
-    changes: dict[str, Any],
+    changes: JobColumns,
 ) -> set[int]:
     """Update those of these locked rows whose leases last, and return their ids."""
     until = db.DatabaseNow(buffer)

@@ -31,6 +31,7 @@ from django_leasequeue.jobs.actions import (
     batches_in_order,
     in_batches,
 )
+from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.jobs.dedup_takeover import Answer, Fate
 from django_leasequeue.jobs.retry_order import Node, RetryPlan
 from django_leasequeue.jobs.row_updates import new_round
@@ -185,7 +186,7 @@ def _skip(
         done.busy.add(pk)
 
 
-def _again(now: datetime) -> dict[str, Any]:
+def _again(now: datetime) -> JobColumns:
     return {
         **new_round(),
         **events.event_by_user(events.RETRIED, now),

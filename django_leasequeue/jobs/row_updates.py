@@ -28,6 +28,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.db.expressions import ValueByKey, text_by_key
 from django_leasequeue.fields import NOW, UTCDateTimeField
 from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.jobs.error_list import describe_death, errors_with
 from django_leasequeue.jobs.events import (
     BY_HAND,
@@ -56,9 +57,9 @@ if TYPE_CHECKING:
 
 _UNKNOWN_TASK = "django_leasequeue.exceptions.UnknownTask"
 # The columns of a job that is not solo any more, since it has recorded something or starts anew.
-NOT_SOLO = {"recoveries": 0, "lost_alone": 0, "suspect": 0}
+NOT_SOLO: JobColumns = {"recoveries": 0, "lost_alone": 0, "suspect": 0}
 # The columns that withdraw a request for another run.
-NO_RERUN = {"rerun": False, "next_args": None, "next_kwargs": None}
+NO_RERUN: JobColumns = {"rerun": False, "next_args": None, "next_kwargs": None}
 
 
 # What the outcome of a run writes
@@ -73,9 +74,7 @@ class PendingRequests(NamedTuple):
     may_go: bool
 
 
-def columns_of(
-    job: ClaimedJob, outcome: Outcome, asked: PendingRequests
-) -> dict[str, Any]:
+def columns_of(job: ClaimedJob, outcome: Outcome, asked: PendingRequests) -> JobColumns:
     """Return the columns to write for this outcome, given what was asked meanwhile."""
     columns = _by_outcome(job, outcome)
     # A dispatch that asked for another run comes first: its work must not be lost. A cancel
@@ -83,8 +82,10 @@ def columns_of(
     if asked.rerun:
         # Of the outcome only errors and events are kept. The columns of the new round come first,
         # since MySQL would otherwise read next arguments that are emptied already.
-        carried_over = {"errors", "events"} & columns.keys()
-        columns = new_round() | {name: columns[name] for name in carried_over}
+        of_outcome, columns = columns, new_round()
+        for name in ("errors", "events"):
+            if name in of_outcome:
+                columns[name] = of_outcome[name]
         columns["status"] = Status.PENDING
     elif asked.cancel and not isinstance(outcome, Succeeded):
         columns = {**columns, **cancelled()}
@@ -101,10 +102,10 @@ def columns_of(
     }
 
 
-def _by_outcome(job: ClaimedJob, outcome: Outcome) -> dict[str, Any]:
+def _by_outcome(job: ClaimedJob, outcome: Outcome) -> JobColumns:
     match outcome:
         case Succeeded(result, problem):
-            columns = {"attempts": F("attempts") + 1, "result": result}
+            columns: JobColumns = {"attempts": F("attempts") + 1, "result": result}
             if problem is not None:
                 facts = {"round": job.round, "reason": problem}
                 columns |= event(RESULT_NOT_STORED, job.database_time(), **facts)
@@ -126,7 +127,7 @@ def _by_outcome(job: ClaimedJob, outcome: Outcome) -> dict[str, Any]:
             about = {"worker": job.worker, "reason": reason}
             return {**cancelled(), **event(CANCELLED, job.database_time(), **about)}
         case Released(lost=True):
-            lost = {"recoveries": F("recoveries") + 1, "suspect": 1}
+            lost: JobColumns = {"recoveries": F("recoveries") + 1, "suspect": 1}
             return {**_released(job, LEASE_LOST), **lost, "status": Status.PENDING}
         case Released(why=str(why)):
             return {**_released(job, why), "status": Status.PENDING}
@@ -136,23 +137,23 @@ def _by_outcome(job: ClaimedJob, outcome: Outcome) -> dict[str, Any]:
             assert_never(outcome)
 
 
-def _failure(job: ClaimedJob, error: dict[str, Any], counted: bool) -> dict[str, Any]:
+def _failure(job: ClaimedJob, error: dict[str, Any], counted: bool) -> JobColumns:
     return {
         "attempts": F("attempts") + int(counted),
         "errors": errors_with(job.errors, error, conf.max_errors),
     }
 
 
-def _released(job: ClaimedJob, why: str) -> dict[str, Any]:
+def _released(job: ClaimedJob, why: str) -> JobColumns:
     # Jobs that share an update have one worker, but may differ in their claims: none is named.
     return event(RELEASED, job.database_time(), worker=job.worker, why=why)
 
 
-def _final(status: Status) -> dict[str, Any]:
+def _final(status: Status) -> JobColumns:
     return {"finished_at": db.DatabaseNow(), "status": status}
 
 
-def _pending(delay: timedelta) -> dict[str, Any]:
+def _pending(delay: timedelta) -> JobColumns:
     return {"run_at": db.DatabaseNow(delay), **NOT_SOLO, "status": Status.PENDING}
 
 
@@ -168,7 +169,7 @@ def progress_of(group: list[tuple[ClaimedJob, Outcome]]) -> Expression | None:
     return text_by_key({job.id: job.unstored_progress for job, _ in group})
 
 
-def run_times_of(group: list[tuple[ClaimedJob, Outcome]]) -> dict[str, Any]:
+def run_times_of(group: list[tuple[ClaimedJob, Outcome]]) -> JobColumns:
     """Return the columns for the start and the length of these runs; none if no job ran."""
     starts, lengths = {}, {}
     for job, _ in group:
@@ -219,7 +220,7 @@ def requests_of(row: RunningJobRow) -> tuple[bool, bool, int | None]:
 
 def release_columns(
     row: RunningJobRow, death: str | None, solo: bool = False, why: str | None = None
-) -> dict[str, Any]:
+) -> JobColumns:
     """Return the columns of a job that is given back, after a stop or the loss of its worker.
 
     `death`: how the worker was lost, which is kept in the errors, and counted unless the job
@@ -231,7 +232,7 @@ def release_columns(
     superseded_by = None
     if row.rerun:
         # A new round has counts of its own.
-        changes: dict[str, Any] = {**new_round(), "status": Status.PENDING}
+        changes: JobColumns = {**new_round(), "status": Status.PENDING}
     elif row.cancel_requested_at is not None:
         changes = cancelled()
     elif row.superseded_by is not None:
@@ -263,13 +264,13 @@ def release_columns(
     return {**changes, "processing_until": None, "processing_token": None}
 
 
-def _as_superseded(columns: dict[str, Any], by: int, at: datetime) -> dict[str, Any]:
+def _as_superseded(columns: JobColumns, by: int, at: datetime) -> JobColumns:
     """Return the columns that end a run, changed so that they cancel the superseded job."""
     event_column = append_event(columns.get("events"), SUPERSEDED, at, job=by)
     return {**columns, **cancelled(), **event_column}
 
 
-def not_started() -> dict[str, Any]:
+def not_started() -> JobColumns:
     """Return the column for a job that was claimed, but whose task was not called.
 
     If that was its first claim, `started_at` is emptied, so that the job can still expire.
@@ -282,7 +283,7 @@ def not_started() -> dict[str, Any]:
     }
 
 
-def new_round() -> dict[str, Any]:
+def new_round() -> JobColumns:
     """Return the columns that start a new round, due now, with the next arguments if there are any.
 
     In this order, since MySQL assigns from left to right: next_args is read before it is emptied.
@@ -302,7 +303,7 @@ def new_round() -> dict[str, Any]:
     }
 
 
-def reset_columns() -> dict[str, Any]:
+def reset_columns() -> JobColumns:
     """Return the columns by which a new round starts with nothing of the last but its errors.
 
     Recorded steps need no change: each belongs to its own round.
@@ -316,7 +317,7 @@ def reset_columns() -> dict[str, Any]:
     }
 
 
-def cancelled() -> dict[str, Any]:
+def cancelled() -> JobColumns:
     """Return the columns that end a job as cancelled."""
     return {
         **NO_RERUN,

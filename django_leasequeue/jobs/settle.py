@@ -28,6 +28,7 @@ from django_leasequeue.conf.settings import Rule, no_window_lasts
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs import deferred
 from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.jobs.lease_guard import own_row, read_leases, why_lost
 from django_leasequeue.jobs.row_updates import (
     PendingRequests,
@@ -274,7 +275,7 @@ def _lock(
 
 def _grouped(
     finished: _Finished, held: dict[ClaimedJob, PendingRequests]
-) -> Iterator[tuple[dict[str, Any], list[ClaimedJob]]]:
+) -> Iterator[tuple[JobColumns, list[ClaimedJob]]]:
     """Yield (columns, jobs): jobs for which the same is written share one update."""
     groups: defaultdict[tuple[float, PendingRequests, bool, Hashable], _Finished] = (
         defaultdict(list)
@@ -310,7 +311,7 @@ def _kind(job: ClaimedJob, outcome: Outcome) -> Hashable:
 
 def _write(
     rows: QuerySet[Job],
-    columns: dict[str, Any],
+    columns: JobColumns,
     jobs: list[ClaimedJob],
     token_only: bool,
 ) -> None:
@@ -321,7 +322,7 @@ def _write(
 def _remove(
     rows: QuerySet[Job],
     jobs: list[ClaimedJob],
-    columns: dict[str, Any],
+    columns: JobColumns,
     token_only: bool,
 ) -> None:
     """Delete the rows. Followers and predecessors get the columns instead, and go by a prune."""

@@ -92,7 +92,7 @@ def _causes_by_status(view: JobView) -> list[Cause]:
     return [Cause(Kind.UNKNOWN_STATUS, sentence % data, data)]
 
 
-def _gone(rows: QuerySet[Job], pk: Any) -> Cause:
+def _gone(rows: QuerySet[Job], pk: int) -> Cause:
     sentence = _(
         "There is no job %(job)s in database “%(database)s”: it finished and was removed "
         "(RETENTION), or its dispatch was rolled back or is not committed yet."

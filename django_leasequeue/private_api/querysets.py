@@ -2,10 +2,10 @@
 
 from typing import Any, Self, TypeVar
 
-from django.db.models import QuerySet
+from django.db.models import Model, QuerySet
 from django.db.models.sql.datastructures import BaseTable
 
-AnyQuerySet = TypeVar("AnyQuerySet", bound=QuerySet[Any, Any])
+AnyQuerySet = TypeVar("AnyQuerySet", bound=QuerySet[Model, object])
 
 
 def with_table_hint(queryset: AnyQuerySet, hint: str) -> AnyQuerySet:

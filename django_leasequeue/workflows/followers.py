@@ -330,7 +330,7 @@ def _end_waits(
         )
     if facts:
         event = events.events_by_user(events.CANCELLED, locked[0][-1], facts)
-        db.with_ids(rows, facts, **guard).update(**row_updates.cancelled(), **event)
+        db.with_ids(rows, facts, **guard).update(**row_updates.cancelled() | event)
         action_log.log_changes(rows.db, cancelled=facts)
     return _EndedWaits(ready, set(facts), {pk for pk, *_ in locked} - waiting.keys())
 

@@ -11,6 +11,8 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.concurrency import slots
+from django_leasequeue.jobs import row_updates
+from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.models import Job
 
 # pyright has no plugin, so it doesn't know the types of columns.
@@ -34,6 +36,10 @@ def helpers_keep_the_model(rows: QuerySet[Job]) -> None:
     assert_type(db.lock_available(rows), list[Job])
     pairs = db.lock_rows(rows.values_list("pk", "group"))
     assert_type(pairs, list[tuple[int, str | None]])
+
+
+def dictionaries_of_columns() -> JobColumns:
+    return {**row_updates.cancelled(), "attemps": 0}  # type: ignore[typeddict-unknown-key]
 
 
 def custom_fields(job: Job) -> None:
