@@ -15,6 +15,7 @@ from django.db.models.sql.compiler import SQLCompiler
 from django.utils import timezone
 
 from django_leasequeue import db
+from django_leasequeue.private_api.querysets import is_compiling_subquery
 
 
 class ExactCharField(models.CharField):
@@ -63,7 +64,7 @@ class UTCDateTimeField(models.DateTimeField):
     def select_format(
         self, compiler: SQLCompiler, sql: str, params: Any
     ) -> tuple[str, Any]:
-        if compiler.query.subquery:  # whose values are compared, not read
+        if is_compiling_subquery(compiler):  # whose values are compared, not read
             return sql, params
         return db.readable_time(sql, params, compiler.connection)
 

@@ -50,6 +50,12 @@ from django_leasequeue.jobs.selection import Selection, unordered
 from django_leasequeue.jobs.settle import SettleResult
 from django_leasequeue.jobs.wait import Wait, have_ended
 from django_leasequeue.outcomes import Outcome
+from django_leasequeue.private_api.querysets import (
+    get_combinator,
+    get_explicit_alias,
+    is_filtered,
+    is_sliced,
+)
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import (
@@ -129,23 +135,20 @@ Row = TypeVar("Row", bound=models.Model)
 class VerbQuerySet(models.QuerySet[Row]):
     """A queryset with methods for the whole table, such as dispatch()."""
 
-    if TYPE_CHECKING:
-        _db: str | None
-
     def _rows(self) -> models.QuerySet[Row]:
         """Return the whole table's rows, where they are written."""
-        if self.query.where or self.query.is_sliced:
+        if is_filtered(self) or is_sliced(self):
             raise TypeError(
                 "This method acts on the whole table and would ignore the filter. Call it on "
                 f"{self.model.__name__}.objects or {self.model.__name__}.objects.using(alias)."
             )
         # It reads where it writes: a replica may not have the row yet.
-        alias = self._db or router.db_for_write(self.model)
+        alias = get_explicit_alias(self) or router.db_for_write(self.model)
         return models.QuerySet(self.model, using=alias)
 
     def _everything(self) -> models.QuerySet[Row]:
         """Return the whole table's rows, where they are written, whatever the filter is."""
-        return type(self)(self.model, using=self._db)._rows()
+        return type(self)(self.model, using=get_explicit_alias(self))._rows()
 
     def _chosen(self) -> tuple[models.QuerySet[Row], list[int]]:
         """Return the whole table's rows, and the ids of those in this queryset."""
@@ -589,7 +592,7 @@ class JobQuerySet(VerbQuerySet["Job"]):
     def counts(self) -> dict[Status, int]:
         """Return the number of jobs in each status, including statuses with none."""
         self._refuse_combined()
-        if self.query.is_sliced:
+        if is_sliced(self):
             numbers = Counter(status for _, status in self.values_list("pk", "status"))
         else:
             rows = self.order_by().values_list("status")
@@ -672,9 +675,9 @@ class JobQuerySet(VerbQuerySet["Job"]):
         return selection
 
     def _refuse_combined(self) -> None:
-        if self.query.combinator:
+        if combinator := get_combinator(self):
             raise TypeError(
-                f"This method does not support a queryset created by {self.query.combinator}(). "
+                f"This method does not support a queryset created by {combinator}(). "
                 "Build the queryset with filter() and |, & or ~Q, or select the jobs with "
                 "pk__in=[...]."
             )

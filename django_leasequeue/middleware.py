@@ -3,9 +3,9 @@
 from typing import Any
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
-from django.utils.functional import LazyObject, empty
 
 from django_leasequeue import origins
+from django_leasequeue.private_api.framework import get_loaded_user
 
 
 class DispatchedByMiddleware:
@@ -39,10 +39,7 @@ class DispatchedByMiddleware:
 def of_request(request: Any) -> str:
     """Return a request as an origin, such as "ann: POST /orders/7/"."""
     where = f"{request.method} {request.path}"
-    user = getattr(request, "user", None)
-    if isinstance(user, LazyObject) and user.__dict__["_wrapped"] is empty:
-        # The user was not read, unless by `await request.auser()`, which keeps its answer here.
-        user = getattr(request, "_acached_user", None)
+    user = get_loaded_user(request)
     if user is None or not user.is_authenticated:
         return where
     return f"{user.get_username()}: {where}"

@@ -4,6 +4,7 @@ Only for users who may see jobs in the admin, and for requests with the token se
 project's URLconf.
 """
 
+import hmac
 import logging
 from http import HTTPStatus
 from importlib.util import find_spec
@@ -13,7 +14,6 @@ from django.contrib.auth.decorators import login_not_required
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, connections, router, transaction
 from django.http import HttpRequest, HttpResponse, JsonResponse
-from django.utils.crypto import constant_time_compare
 from django.utils.decorators import method_decorator
 from django.views import View
 from django.views.decorators.cache import never_cache
@@ -116,9 +116,12 @@ class MonitoringView(View):
         kind, _, token = request.headers.get("Authorization", "").partition(" ")
         if not expected or kind.lower() != "bearer":
             return False
+        given = token.strip(" \t").encode()
         # Servers decode headers as Latin-1, but most clients send UTF-8.
         spellings = (expected, expected.encode().decode("latin-1"))
-        return any(constant_time_compare(token.strip(" \t"), one) for one in spellings)
+        return any(
+            hmac.compare_digest(given, spelling.encode()) for spelling in spellings
+        )
 
 
 def _unknown() -> JsonResponse:

@@ -26,6 +26,7 @@ from django_leasequeue.jobs.obstacles import (
 )
 from django_leasequeue.jobs.search import Search
 from django_leasequeue.models import Job
+from django_leasequeue.private_api.querysets import get_ordering
 from django_leasequeue.states import Status
 
 # Parameters of the list's address: when the jobs were dispatched; the id at which the list begins;
@@ -120,7 +121,7 @@ class JobList(NarrowList):
             raise
         finally:
             self.query = text
-        self.where = Range(oldest_first=rows.query.order_by[:1] in (("id",), ("pk",)))
+        self.where = Range(oldest_first=get_ordering(rows)[:1] in (("id",), ("pk",)))
         self._begin(self.own.get(FROM, "0"))
         rows = self._in_period(rows)
         if not (text.strip() or self.period or self.get_filters_params()):

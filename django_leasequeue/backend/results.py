@@ -20,6 +20,7 @@ from django_leasequeue.jobs import events
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.identity import identity_of
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
+from django_leasequeue.private_api.task_results import RETURN_VALUE, check_result_fields
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry, serialization
 from django_leasequeue.tasks.errors import class_name
@@ -36,9 +37,13 @@ _OF_ROWS = frozenset(
     {"enqueued_at", "started_at", "last_attempted_at", "finished_at", "worker_ids"}
 )
 # What a claim and its outcome know, in a form that costs something to read.
-_OF_RUNS = frozenset({"args", "kwargs", "errors", "_return_value"})
+_OF_RUNS = frozenset({"args", "kwargs", "errors", RETURN_VALUE})
 # What TaskResult.refresh() reloads.
-_REFRESHED = _OF_ROWS | {"status", "errors", "_return_value"}
+_REFRESHED = _OF_ROWS | {"status", "errors", RETURN_VALUE}
+
+check_result_fields(
+    TaskResult, {"task", "id", "status", "backend", *_OF_ROWS, *_OF_RUNS}
+)
 
 Read = Callable[[], dict[str, Any]]
 
@@ -98,7 +103,7 @@ def of_row(job: Any, alias: str) -> JobResult:
             "args": _as(list, job.args),
             "kwargs": _as(dict, job.kwargs),
             "errors": _errors(job.errors, job.pk, _cancel_of(job)),
-            "_return_value": job.result,
+            RETURN_VALUE: job.result,
             **_times(job),
         },
     )
@@ -259,7 +264,7 @@ def _what_the_run_knows(job: ClaimedJob, outcome: Outcome | None) -> dict[str, A
         "args": _read(job.args, list),
         "kwargs": _read(job.kwargs, dict),
         "errors": _errors(entries, job.id, outcome),
-        "_return_value": value,
+        RETURN_VALUE: value,
     }
 
 

@@ -374,7 +374,7 @@ def from_columns(
     for table, model in by_name.items():
         fields: list[Any] = [
             field
-            for field in model._meta.local_fields
+            for field in model._meta.concrete_fields
             if (table, field.column) in found
             and field.db_parameters(connection).get("collation")
         ]

@@ -123,8 +123,6 @@ from django_leasequeue.db.transactions import (
     BoundedNow,
     bounded_transaction,
     callback_name,
-    commit_callbacks,
-    commits_atomic_block,
     on_commit,
     on_commit_before,
     takes_writes,

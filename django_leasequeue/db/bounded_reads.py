@@ -16,7 +16,7 @@ from django.db.models import Expression, Model, OuterRef, QuerySet, Subquery
 from django_leasequeue.db.index_hints import force_index
 from django_leasequeue.db.meta import get_column
 from django_leasequeue.db.timestamps import read_time, stored_time
-from django_leasequeue.private_api.querysets import with_table_hint
+from django_leasequeue.private_api.querysets import compile_select, with_table_hint
 from django_leasequeue.states import Status
 
 # Parts of one statement: SQLite takes no more than 500.
@@ -123,7 +123,7 @@ def _read_ranges(
         for number, where in enumerate(wheres[start : start + PARTS], start):
             one = rows.filter(**where).extra(where=literal).order_by(*order)
             one = one.values_list(column)[:limit]
-            sql, values = one.query.get_compiler(using=rows.db).as_sql()
+            sql, values = compile_select(one)
             parts.append(f"SELECT {number}, {selected} FROM ({sql}) part")
             params.extend(values)
         with connection.cursor() as cursor:

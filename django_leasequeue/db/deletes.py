@@ -47,6 +47,8 @@ from django_leasequeue.db.locks import (
     write_transaction,
 )
 from django_leasequeue.db.transactions import bounded_transaction
+from django_leasequeue.private_api.framework import has_receivers
+from django_leasequeue.private_api.querysets import raw_delete
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -148,7 +150,7 @@ def delete(rows: QuerySet[Model]) -> int:
     Only where no other app has a say. What belongs to them is left: see delete_leftovers.
     """
     with force_index_in_writes(rows):
-        return rows._raw_delete(rows.db)
+        return raw_delete(rows)
 
 
 def without_dependencies(rows: QuerySet[Job]) -> QuerySet[Job]:
@@ -188,7 +190,7 @@ def delete_leftovers(rows: QuerySet[Job], ids: Iterable[int], but: str = "") -> 
         gone = ~Exists(rows.model._base_manager.filter(pk=OuterRef(column)))
         left = theirs.filter(gone, **{f"{column}__in": sorted(ids)})
         with force_index_in_writes(theirs, index):
-            left._raw_delete(rows.db)
+            raw_delete(left)
 
 
 def _belongings(rows: QuerySet[Job]) -> Iterator[tuple[QuerySet[Model], str, str]]:
@@ -215,7 +217,7 @@ def others_see_deletes(model: type[Model]) -> bool:
 
 
 def _is_listened_to(model: type[Model]) -> bool:
-    return any(signal.has_listeners(model) for signal in (pre_delete, post_delete))
+    return any(has_receivers(signal, model) for signal in (pre_delete, post_delete))
 
 
 def keys_go_freely(using: str) -> bool:

@@ -21,9 +21,13 @@ from django.db import (
     transaction,
 )
 from django.db.models import Model
-from django.db.utils import DatabaseErrorWrapper
 
 from django_leasequeue import clock
+from django_leasequeue.private_api.connections import (
+    copy_without_pool,
+    get_error_connection,
+    open_driver,
+)
 
 # Deadlock victim, which Galera tells at COMMIT and ROLLBACK too, lock wait ended, row changed
 # under the snapshot (MariaDB 10.6.18 and later with innodb_snapshot_isolation).
@@ -293,11 +297,10 @@ def comes_of_outage(error: BaseException, using: str) -> bool:
 
 def try_to_connect(using: str) -> None:
     """Open one more connection, and close it. Raises the database's error."""
-    connection = connections[using].copy()
-    # Which is for tasks, and counts what it has given.
-    connection.settings_dict["OPTIONS"].pop("pool", None)
+    # The pool's connections are for tasks.
+    connection = copy_without_pool(connections[using])
     with connection.wrap_database_errors:
-        connection.get_new_connection(connection.get_connection_params()).close()
+        open_driver(connection).close()
 
 
 def _server(connection: Any) -> tuple[Any, ...]:
@@ -325,19 +328,11 @@ def _database_errors(error: BaseException) -> Iterator[tuple[Error, Any]]:
         if one is None or id(one) in seen:
             continue
         seen.add(id(one))
-        if isinstance(one, Error) and (connection := _raised_on(one)) is not None:
+        if (
+            isinstance(one, Error)
+            and (connection := get_error_connection(one)) is not None
+        ):
             yield one, connection
         found += [one.__cause__, one.__context__]
         if isinstance(one, BaseExceptionGroup):
             found += one.exceptions
-
-
-def _raised_on(error: Error) -> Any:
-    """Return the connection that an error is of, which only its traceback knows."""
-    trace = error.__traceback__
-    while trace is not None:
-        raiser = trace.tb_frame.f_locals.get("self")
-        if isinstance(raiser, DatabaseErrorWrapper):
-            return cast(Any, raiser).wrapper  # which its type stubs lack
-        trace = trace.tb_next
-    return None

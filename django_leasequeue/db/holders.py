@@ -6,17 +6,17 @@ import contextlib
 import random
 import time
 from collections.abc import Iterator
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.models import Model, QuerySet
+from django.db.models import QuerySet
 
 from django_leasequeue import clock
 from django_leasequeue.db.errors import is_lock_wait, is_transient
 from django_leasequeue.db.inserts import loaded
 from django_leasequeue.db.statements import get_statements
+from django_leasequeue.private_api.querysets import get_select_columns
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -32,7 +32,7 @@ def find_holder(
     """
     statements = get_statements(rows)
     connection = statements.connection
-    columns, fields = _whole_row(rows.model, rows.db)
+    columns, fields = get_select_columns(rows.model, rows.db)
     sql = statements.find_holder(columns, locking)
     found = statements.fetch(sql, {"queue": queue, "dedup_id": dedup_id})
     if not found:
@@ -47,24 +47,6 @@ def find_holder(
     job = loaded(rows, values)
     vars(job).update(in_window=bool(row[-2]), has_expired=bool(row[-1]))
     return job
-
-
-@lru_cache
-def _whole_row(
-    model: type[Model], using: str
-) -> tuple[str, list[tuple[str, Any, Any]]]:
-    """Return the columns of a model as SQL; and each one's name, with how Django reads its values.
-
-    To work that out takes Django longer than the database takes to find a row.
-    """
-    compiler: Any = QuerySet(model, using=using).query.get_compiler(using)
-    compiler.as_sql()
-    steps = compiler.get_converters([column for column, *_ in compiler.select])
-    fields = [
-        (column.target.attname, column, steps.get(place, ([],))[0])
-        for place, (column, *_) in enumerate(compiler.select)
-    ]
-    return ", ".join(sql for _, (sql, _), _ in compiler.select), fields
 
 
 def count_skipped(rows: QuerySet[Job], pk: int, seconds: float) -> bool:

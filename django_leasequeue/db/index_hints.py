@@ -12,6 +12,7 @@ from typing import Any
 from django.db import connections
 from django.db.models import Model, QuerySet, TextField
 
+from django_leasequeue.private_api.connections import get_execute_wrappers
 from django_leasequeue.private_api.querysets import AnyQuerySet, with_table_hint
 
 
@@ -47,11 +48,11 @@ def force_index_in_writes(
         return execute(sql, *arguments)
 
     # The outermost wrapper sees Django's own SQL, and the project's wrappers see the result.
-    connection.execute_wrappers.insert(0, add_hint)
+    get_execute_wrappers(connection).insert(0, add_hint)
     try:
         yield
     finally:
-        connection.execute_wrappers.remove(add_hint)
+        get_execute_wrappers(connection).remove(add_hint)
 
 
 @cache

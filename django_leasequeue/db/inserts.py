@@ -16,13 +16,14 @@ from django.db import models, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 from django.db.models import DEFERRED, Model, QuerySet, Value
-from django.db.models.base import ModelState
 from django.db.models.signals import post_init, pre_init
 
 from django_leasequeue.db.index_hints import force_index, force_index_in_writes
 from django_leasequeue.db.meta import get_column, get_field
 from django_leasequeue.db.timestamps import read_time
 from django_leasequeue.db.transactions import is_read_committed
+from django_leasequeue.private_api.framework import has_receivers
+from django_leasequeue.private_api.querysets import build_instances, compile_select
 
 # Parameters of one statement: PostgreSQL's protocol counts them in 16 bits. For MySQL the
 # driver puts them into the text. SQLite is asked.
@@ -414,11 +415,11 @@ def insert_from(rows: QuerySet[Model], source: Any, new: dict[str, Any]) -> int:
             value = Value(value, output_field=field)
         values[f"new_{name}"] = value
     found = force_index(source).order_by().annotate(**values).values_list(*values)
-    sql, params = found.query.get_compiler(connection=connection).as_sql()
+    sql, params = compile_select(found)
     lock = ""
     if features.has_select_for_update:
-        skip = features.has_select_for_update_skip_locked
-        lock = " " + connection.ops.for_update_sql(skip_locked=skip)
+        can_skip = features.has_select_for_update_skip_locked
+        lock = " FOR UPDATE SKIP LOCKED" if can_skip else " FOR UPDATE"
     table = quote(rows.model._meta.db_table)
     insert = f"INSERT INTO {table} ({', '.join(columns)}) {sql}{lock}"
     with connection.cursor() as cursor:
@@ -547,25 +548,10 @@ def loaded(rows: QuerySet[Row], values: dict[str, Any]) -> Row:
 def _all_loaded(rows: QuerySet[Row], each: list[dict[str, Any]]) -> list[Row]:
     model: Any = rows.model
     alias = rows.db
-    if _has_init_receivers(model):
+    if has_receivers(pre_init, model) or has_receivers(post_init, model):
         names = [field.attname for field in model._meta.concrete_fields]
         return [
             model.from_db(alias, names, [values.get(name, DEFERRED) for name in names])
             for values in each
         ]
-    instances = []
-    for values in each:
-        state = values["_state"] = ModelState()
-        state.adding, state.db = False, alias
-        made = model.__new__(model)
-        made.__dict__ = values
-        instances.append(made)
-    return instances
-
-
-def _has_init_receivers(model: type[Model]) -> bool:
-    """Whether a receiver of a signal has to be told that an instance is made."""
-    # Mostly there is none for any model. This is asked for each row of many.
-    if not (pre_init.receivers or post_init.receivers):
-        return False
-    return pre_init.has_listeners(model) or post_init.has_listeners(model)
+    return build_instances(model, alias, each)

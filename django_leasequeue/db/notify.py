@@ -14,6 +14,7 @@ from django.db import connections
 
 from django_leasequeue import clock
 from django_leasequeue.db.prepared import is_own_session
+from django_leasequeue.private_api.postgresql import uses_psycopg3
 from django_leasequeue.states import NOT_BLOCKED, Status, sql_list
 
 # Seconds for which a file that was written to is asked: what was written may be committed
@@ -188,10 +189,7 @@ def notify_workers(using: str, table: str) -> None:
 
 def driver_can_listen() -> bool:
     """Whether the driver for PostgreSQL is one that a `Listener` works with."""
-    # Here, since it needs a driver for PostgreSQL.
-    from django.db.backends.postgresql import psycopg_any
-
-    return psycopg_any.is_psycopg3
+    return uses_psycopg3()
 
 
 def can_listen(connection: Any) -> bool:

@@ -12,13 +12,15 @@ prepared: they would gain little, and be slow until then.
 
 import contextlib
 from collections.abc import Mapping, Sequence
-from typing import Any, cast
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from django.db import NotSupportedError
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_leasequeue import clock
+from django_leasequeue.private_api.connections import get_execute_wrappers, wrap_cursor
+from django_leasequeue.private_api.postgresql import create_server_binding_cursor
 
 # Executions of a statement before it is prepared, which costs another round trip.
 _PREPARE_THRESHOLD = 2
@@ -64,12 +66,9 @@ def prepare_statements(connection: BaseDatabaseWrapper) -> None:
     """Let fetch() prepare statements until the connection is closed. For a worker's own one."""
     driver = connection.connection
     if hasattr(driver, "prepare_threshold"):  # psycopg 3
-        # Imported here, since it needs a driver for PostgreSQL.
-        from django.db.backends.postgresql.base import ServerBindingCursor
-
         driver.prepare_threshold = _PREPARE_THRESHOLD
         # Django's default cursor puts the values into the text, so it can't prepare anything.
-        _cursors[connection] = cast(Any, ServerBindingCursor)(driver)
+        _cursors[connection] = create_server_binding_cursor(driver)
 
 
 def fetch(
@@ -87,16 +86,13 @@ def fetch(
         prepared is None
         or prepared.connection is not connection.connection
         # A wrapper may prepend a statement, and a text with two statements can't be prepared.
-        or connection.execute_wrappers
+        or get_execute_wrappers(connection)
     ):
         with connection.cursor() as cursor:
             cursor.execute(sql, params)
             return cursor.fetchall()
     started = clock.now()
-    if connection.queries_logged:
-        cursor = connection.make_debug_cursor(prepared)
-    else:
-        cursor = connection.make_cursor(prepared)
+    cursor = wrap_cursor(connection, prepared)
     try:
         cursor.execute(sql, params)
     except NotSupportedError:

@@ -7,12 +7,22 @@ in the server. SQLite can't, but its parser reports everything that a statement 
 
 import sqlite3
 import weakref
-from collections import deque
 from functools import partial
 from typing import Any
 
 from django_leasequeue.db.prepared import is_own_session
 from django_leasequeue.db.transactions import isolation_variable
+from django_leasequeue.private_api.connections import (
+    get_isolation_level,
+    has_custom_connect,
+    set_isolation_level,
+)
+from django_leasequeue.private_api.postgresql import (
+    configure_session,
+    get_configured_pool,
+    get_message_lists,
+    has_used_named_cursors,
+)
 
 # Options of the drivers' connections that apply to all later cursors and transactions.
 _DRIVER_OPTIONS = (
@@ -26,15 +36,6 @@ _DRIVER_OPTIONS = (
     "row_factory",
     "text_factory",
 )
-# Handlers and undelivered messages, of psycopg and then of psycopg2. psycopg has no public way to
-# list them.
-_DRIVER_LISTS = (
-    "_notice_handlers",
-    "_notify_handlers",
-    "_notifies_backlog",
-    "notices",
-    "notifies",
-)
 
 
 def session_reset(
@@ -44,8 +45,7 @@ def session_reset(
 
     `connection`: Django's wrapper, whose get_new_connection(params) has just returned `driver`.
     """
-    opened_by = type(connection).get_new_connection.__module__
-    if not opened_by.startswith("django.") and not getattr(connection, "pool", None):
+    if has_custom_connect(connection) and get_configured_pool(connection) is None:
         # The method may set state that a reset would lose, and only a pool calls it again.
         return None
     if connection.vendor == "postgresql":
@@ -67,11 +67,6 @@ class SessionReset:
             for name in _DRIVER_OPTIONS
             if hasattr(driver, name)
         }
-        self._lists = {
-            name: list(found)
-            for name in _DRIVER_LISTS
-            if isinstance(found := getattr(driver, name, None), list | deque)
-        }
 
     def reset(self) -> bool:
         """Reset the session, outside a transaction; return False if it must be closed instead.
@@ -82,13 +77,7 @@ class SessionReset:
         for name, value in self._options.items():
             if getattr(driver, name) != value:
                 setattr(driver, name, value)
-        if not self._reset_server():
-            return False
-        for name, items in self._lists.items():
-            if found := getattr(driver, name):
-                found.clear()
-                found.extend(items)
-        return True
+        return self._reset_server()
 
     def resume(self) -> None:
         """Repeat what get_new_connection() did, before Django sets up the next session."""
@@ -122,14 +111,17 @@ _is_direct: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
 class _PostgreSQLReset(SessionReset):
     def __init__(self, connection: Any, driver: Any) -> None:
         super().__init__(connection, driver)
-        self._isolation_level = connection.isolation_level
-        self._pool = connection.pool
+        self._isolation_level = get_isolation_level(connection)
+        self._pool = get_configured_pool(connection)
+        self._message_lists = {
+            name: list(items) for name, items in get_message_lists(driver).items()
+        }
         self._sql = _DISCARD
         if zone := connection.timezone_name:
             self._sql += "SET TIME ZONE '{}'; ".format(zone.replace("'", "''"))
 
     def resume(self) -> None:
-        self.connection.isolation_level = self._isolation_level
+        set_isolation_level(self.connection, self._isolation_level)
 
     def _reset_server(self) -> bool:
         # A pooler may send the reset to the session of another client.
@@ -137,7 +129,11 @@ class _PostgreSQLReset(SessionReset):
             return False
         if self._pool is not None:
             # Django sets the role only when the pool opens a connection.
-            self.connection._configure_connection(self.driver)
+            configure_session(self.connection, self.driver)
+        for name, items in get_message_lists(self.driver).items():
+            if items:
+                items.clear()
+                items.extend(self._message_lists.get(name, ()))
         return True
 
     def _is_direct(self) -> bool:
@@ -151,7 +147,7 @@ class _PostgreSQLReset(SessionReset):
     def _discard(self) -> bool:
         driver, threshold = self.driver, self._options.get("prepare_threshold")
         with self.connection.cursor() as cursor:
-            if threshold is None and not self.connection._named_cursor_idx:
+            if threshold is None and not has_used_named_cursors(self.connection):
                 cursor.execute(self._sql + _DROP_NAMED)
                 return True
             # The slower check drops nothing that Python still refers to: psycopg's prepared
@@ -227,7 +223,7 @@ class _MySQLReset(SessionReset):
             sql += f" COLLATE {collation}"
         if sql_mode := params.get("sql_mode"):
             sql += f", SESSION sql_mode = '{sql_mode}'"
-        if level := connection.isolation_level:
+        if level := get_isolation_level(connection):
             name = isolation_variable(connection)
             sql += f", SESSION {name} = '{level.replace(' ', '-')}'"
         with connection.cursor() as cursor:
@@ -242,11 +238,12 @@ class _MySQLReset(SessionReset):
         """Run Django's setup without its round trip for the level that resume() has set."""
         connection = self.connection
         del connection.init_connection_state
-        level, connection.isolation_level = connection.isolation_level, None
+        level = get_isolation_level(connection)
+        set_isolation_level(connection, None)
         try:
             connection.init_connection_state()
         finally:
-            connection.isolation_level = level
+            set_isolation_level(connection, level)
 
 
 # --- SQLite

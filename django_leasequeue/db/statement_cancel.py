@@ -6,6 +6,8 @@ from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from django_leasequeue.private_api.connections import copy_without_pool, open_driver
+
 # Seconds to wait for the server at each step of a cancel request.
 _TIMEOUT = 2
 # libpq's PQTRANS_ACTIVE.
@@ -93,13 +95,12 @@ def _kill_query(connection: BaseDatabaseWrapper, cursor: Any, session: int) -> N
 @contextmanager
 def _separate_cursor(connection: BaseDatabaseWrapper) -> Iterator[Any]:
     """Yield a driver's cursor on a new connection with the same settings, and short timeouts."""
-    other = connection.copy()
-    options = other.settings_dict["OPTIONS"]
     # The pool may be exhausted by the very statements that are to be cancelled.
-    options.pop("pool", None)
+    other = copy_without_pool(connection)
+    options = other.settings_dict["OPTIONS"]
     options["connect_timeout"] = _TIMEOUT
     if other.vendor == "mysql":
         options |= {"read_timeout": _TIMEOUT, "write_timeout": _TIMEOUT}
-    driver = other.get_new_connection(other.get_connection_params())
+    driver = open_driver(other)
     with closing(driver), closing(driver.cursor()) as cursor:
         yield cursor

@@ -12,6 +12,7 @@ from django_leasequeue.db.mysql import MySQLStatements
 from django_leasequeue.db.postgresql import PostgreSQLStatements
 from django_leasequeue.db.sqlite import SQLiteStatements
 from django_leasequeue.db.transactions import is_read_committed
+from django_leasequeue.private_api.querysets import compile_select
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -41,10 +42,7 @@ def which_have_rows(*querysets: QuerySet[Model]) -> list[bool]:
     Each queryset selects its first row, so that its order decides which index is used.
     """
     using = querysets[0].db
-    subqueries = [
-        queryset.values("pk")[:1].query.get_compiler(using).as_sql()
-        for queryset in querysets
-    ]
+    subqueries = [compile_select(queryset.values("pk")[:1]) for queryset in querysets]
     columns = ", ".join(f"({sql})" for sql, _ in subqueries)
     values = [value for _, params in subqueries for value in params]
     with transaction.get_connection(using).cursor() as cursor:

@@ -15,6 +15,13 @@ from django.db.models import Model, QuerySet
 
 from django_leasequeue.db.errors import in_transaction
 from django_leasequeue.db.timestamps import DatabaseNow
+from django_leasequeue.private_api.connections import get_isolation_level
+from django_leasequeue.private_api.transactions import (
+    get_commit_callbacks,
+    get_commit_hooks,
+    is_test_case_block,
+    sqlite_begin_immediate,
+)
 
 M = TypeVar("M", bound=Model)
 
@@ -31,7 +38,7 @@ def read_committed(using: str) -> Iterator[None]:
     connection = transaction.get_connection(using)
     outermost = not in_transaction(connection)
     if outermost and connection.vendor == "sqlite":
-        with _write_lock_first(connection), transaction.atomic(using=using):
+        with sqlite_begin_immediate(connection), transaction.atomic(using=using):
             yield
         return
     if not outermost:
@@ -84,19 +91,6 @@ def _beginning_read_committed(driver: Any) -> Iterator[Callable[[], None]]:
         restore()
 
 
-@contextmanager
-def _write_lock_first(connection: Any) -> Iterator[None]:
-    # Connecting reads the mode from the settings.
-    connection.ensure_connection()
-    usual = connection.transaction_mode
-    if usual != "EXCLUSIVE":
-        connection.transaction_mode = "IMMEDIATE"
-    try:
-        yield
-    finally:
-        connection.transaction_mode = usual
-
-
 def is_read_committed(connection: Any) -> bool:
     """Whether the project has the connection read the newest committed rows.
 
@@ -104,7 +98,7 @@ def is_read_committed(connection: Any) -> bool:
     server's default for granted: what another level would refuse is run again.
     """
     connection.ensure_connection()  # which reads the level from the settings
-    level = getattr(connection, "isolation_level", None)
+    level = get_isolation_level(connection)
     name = getattr(level, "name", None) or str(level)  # psycopg's is an enum
     return name.upper().replace("_", " ") == "READ COMMITTED"
 
@@ -141,19 +135,6 @@ def callback_name(call: Callable[..., Any]) -> str:
     return getattr(function, "__qualname__", repr(function))
 
 
-def commits_atomic_block(using: str) -> bool:
-    """Whether an atomic block is open that Django will commit; not with autocommit turned off."""
-    connection = transaction.get_connection(using)
-    return connection.in_atomic_block and connection.commit_on_exit
-
-
-def commit_callbacks(using: str) -> list[object]:
-    """Return the on_commit() callbacks of the open atomic block, in order."""
-    return [
-        callback for _, callback, _ in transaction.get_connection(using).run_on_commit
-    ]
-
-
 def on_commit_before(
     callback: Callable[[], Any], comes_later: Callable[[object], bool], *, using: str
 ) -> None:
@@ -162,14 +143,15 @@ def on_commit_before(
     For use in an atomic block. In a TestCase the callback is added last, since
     captureOnCommitCallbacks() finds new callbacks by their position.
     """
-    connection: Any = transaction.get_connection(using)
+    connection = connections[using]
     transaction.on_commit(callback, using=using, robust=True)
-    if getattr(connection.atomic_blocks[0], "_from_testcase", False):
+    if is_test_case_block(connection, 0):
         return
-    callbacks = connection.run_on_commit
-    added = callbacks.pop()
-    later = (index for index, (_, one, _) in enumerate(callbacks) if comes_later(one))
-    callbacks.insert(next(later, len(callbacks)), added)
+    hooks = get_commit_hooks(connection)
+    added = hooks.pop()
+    callbacks = get_commit_callbacks(connection)
+    later = (index for index, other in enumerate(callbacks) if comes_later(other))
+    hooks.insert(next(later, len(hooks)), added)
 
 
 # --- Whether the server has a transaction open, however it was begun
@@ -250,7 +232,7 @@ def bounded_transaction(using: str, seconds: float) -> Iterator[None]:
             previous = cursor.fetchone()[0]
         yield
         # A commit or a rollback restores the setting, but the release of a savepoint does not.
-        if is_savepoint and not connection.needs_rollback:
+        if is_savepoint and not transaction.get_rollback(using):
             with connection.cursor() as cursor:
                 cursor.execute(
                     "SELECT SET_CONFIG('lock_timeout', %s, TRUE)", [previous]

@@ -19,9 +19,14 @@ from contextvars import copy_context
 from itertools import count
 from typing import TYPE_CHECKING
 
+from django.db import connections
 from django.db.models import QuerySet
 
 from django_leasequeue import db
+from django_leasequeue.private_api.transactions import (
+    get_commit_callbacks,
+    will_commit_on_exit,
+)
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -99,7 +104,7 @@ def defer(
     after the commit is logged and not raised.
     """
     deferred = _DeferredWrite(rows.db, write, set(ids), find_more)
-    if db.commits_atomic_block(rows.db):
+    if will_commit_on_exit(connections[rows.db]):
         db.on_commit_before(
             deferred, lambda one: not isinstance(one, _Callback), using=rows.db
         )
@@ -151,4 +156,5 @@ def _applied_up_to(callbacks: list[_Callback], ids: set[int]) -> dict[int, int]:
 
 
 def _callbacks(using: str) -> list[_Callback]:
-    return [one for one in db.commit_callbacks(using) if isinstance(one, _Callback)]
+    callbacks = get_commit_callbacks(connections[using])
+    return [callback for callback in callbacks if isinstance(callback, _Callback)]

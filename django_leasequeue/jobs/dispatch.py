@@ -26,6 +26,7 @@ from django_leasequeue.jobs.insert import (
     insert_series,
 )
 from django_leasequeue.loggers import PackageLogger
+from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.signals import job_dispatched
 from django_leasequeue.states import Blocked
 from django_leasequeue.tasks.job_spec import PreparedJob
@@ -114,7 +115,9 @@ def _insert_all(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Job]:
 
 def _is_observed() -> bool:
     return bool(
-        conf.tracing or job_dispatched.receivers or logger.isEnabledFor(logging.DEBUG)
+        conf.tracing
+        or has_receivers(job_dispatched)
+        or logger.isEnabledFor(logging.DEBUG)
     )
 
 

@@ -15,6 +15,11 @@ from django.db.models import Model, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.jobs import deferred
+from django_leasequeue.private_api.querysets import (
+    has_distinct_fields,
+    is_sliced,
+    without_slice,
+)
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -77,8 +82,7 @@ class Selection:
         changed = {row[0] for row in found if hash(row[1:]) != self._versions[row[0]]}
         if not changed:
             return changed
-        unsliced = self._queryset.all()
-        unsliced.query.clear_limits()
+        unsliced = without_slice(self._queryset)
         return changed.difference(
             read(unsliced.filter(pk__in=changed).values_list("pk", flat=True))
         )
@@ -91,5 +95,6 @@ class Selection:
 
 def unordered(queryset: QuerySet[M]) -> QuerySet[M]:
     """Return the queryset without its ordering, unless that decides which rows it has."""
-    query = queryset.query
-    return queryset if query.is_sliced or query.distinct_fields else queryset.order_by()
+    if is_sliced(queryset) or has_distinct_fields(queryset):
+        return queryset
+    return queryset.order_by()

@@ -26,6 +26,7 @@ from django_leasequeue.exceptions import (
 )
 from django_leasequeue.jobs import events, expiry
 from django_leasequeue.jobs.identity import same_job
+from django_leasequeue.private_api.querysets import is_sliced
 from django_leasequeue.states import FINAL, Status
 
 if TYPE_CHECKING:
@@ -111,7 +112,7 @@ def has_ended(job: Job, rows: QuerySet[Job]) -> bool:
 def have_ended(jobs: QuerySet[Job], rows: QuerySet[Job]) -> bool:
     """Whether none of these jobs is pending or runs. `jobs`: a queryset, which is run again."""
     polled = jobs
-    if not jobs.query.is_sliced:
+    if not is_sliced(jobs):
         jobs = jobs.filter(status__in=[Status.PENDING, Status.RUNNING])
         # From the newest on, since these mostly end last.
         polled = jobs.order_by("-pk")[:1]

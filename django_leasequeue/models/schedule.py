@@ -21,6 +21,11 @@ from django_leasequeue.managers import (
     queryset_only,
 )
 from django_leasequeue.models.job import Job
+from django_leasequeue.private_api.querysets import (
+    get_combinator,
+    is_filtered,
+    is_sliced,
+)
 from django_leasequeue.schedules import editing, firing
 from django_leasequeue.schedules.cron import CRON, EVERY, Ticks
 from django_leasequeue.schedules.cron import make_ticks as _make_ticks
@@ -144,8 +149,7 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
         """
         for name in names:
             check_text("name of a schedule", name, LONGEST_SCHEDULE)
-        query = self.query
-        if not (names or query.where or query.is_sliced or query.combinator):
+        if not (names or is_filtered(self) or is_sliced(self) or get_combinator(self)):
             raise TypeError(
                 "Specify which schedules to remove: remove(name) or filter(...).remove()."
             )

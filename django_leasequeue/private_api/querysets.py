@@ -1,10 +1,13 @@
-"""Access to the query behind a QuerySet, and to its compiler."""
+"""Access to the query behind a QuerySet, to its compiler, and to the state of model instances."""
 
+from functools import lru_cache
 from typing import Any, Self, TypeVar
 
 from django.db.models import Model, QuerySet
+from django.db.models.base import ModelState
 from django.db.models.sql.datastructures import BaseTable
 
+AnyModel = TypeVar("AnyModel", bound=Model)
 AnyQuerySet = TypeVar("AnyQuerySet", bound=QuerySet[Model, object])
 
 
@@ -34,3 +37,100 @@ class _HintedTable(BaseTable):
     def relabeled_clone(self, change_map: Any) -> Self:
         alias = change_map.get(self.table_alias, self.table_alias)
         return type(self)(self.table_name, alias, self.hint)
+
+
+def is_sliced(queryset: QuerySet[Model, object]) -> bool:
+    return queryset.query.is_sliced
+
+
+def without_slice(queryset: AnyQuerySet) -> AnyQuerySet:
+    """Return a copy of the queryset without its LIMIT and OFFSET."""
+    unsliced = queryset.all()
+    unsliced.query.clear_limits()
+    return unsliced
+
+
+def is_filtered(queryset: QuerySet[Model, object]) -> bool:
+    """Return whether filter(), exclude() or none() has restricted the queryset."""
+    return bool(queryset.query.where)
+
+
+def has_distinct_fields(queryset: QuerySet[Model, object]) -> bool:
+    """Return whether distinct() was called with field names."""
+    return bool(queryset.query.distinct_fields)
+
+
+def get_combinator(queryset: QuerySet[Model, object]) -> str | None:
+    """Return "union", "intersection" or "difference" if that method has created the queryset."""
+    return queryset.query.combinator
+
+
+def get_ordering(queryset: QuerySet[Model, object]) -> tuple[Any, ...]:
+    """Return the arguments of the queryset's last order_by()."""
+    return tuple(queryset.query.order_by)
+
+
+def get_explicit_alias(queryset: Any) -> str | None:
+    """Return the alias that was passed to using(). Unlike QuerySet.db, never ask the routers."""
+    return queryset._db
+
+
+def get_cached_results(queryset: QuerySet[Model, object]) -> list[Any] | None:
+    """Return the results of a queryset that has been evaluated, or else None."""
+    return queryset._result_cache
+
+
+def raw_delete(queryset: QuerySet[Model, object]) -> int:
+    """Delete the rows in one statement, without cascades or signals, and return their number."""
+    return queryset._raw_delete(queryset.db)
+
+
+def compile_select(queryset: QuerySet[Model, object]) -> tuple[str, tuple[Any, ...]]:
+    """Return the SQL and the parameters of the queryset."""
+    sql, params = _get_compiler(queryset).as_sql()
+    return sql, tuple(params)
+
+
+@lru_cache
+def get_select_columns(
+    model: type[Model], using: str
+) -> tuple[str, list[tuple[str, Any, Any]]]:
+    """Return the SQL for all columns of a model, and (attname, column, converters) for each.
+
+    Django reads a value by calling each `converter(value, column, connection)`. The result is
+    cached, because compiling takes longer than the database takes to find a row.
+    """
+    compiler = _get_compiler(QuerySet(model, using=using))
+    compiler.as_sql()
+    columns = [column for column, *_ in compiler.select]
+    converters = compiler.get_converters(columns)
+    fields = [
+        (column.target.attname, column, converters.get(position, ([],))[0])
+        for position, column in enumerate(columns)
+    ]
+    return ", ".join(sql for _, (sql, _), _ in compiler.select), fields
+
+
+def build_instances(
+    model: type[AnyModel], using: str, rows: list[dict[str, Any]]
+) -> list[AnyModel]:
+    """Return instances as from_db() would, but without the slow constructor and its signals.
+
+    Each row maps attnames to values, and becomes the `__dict__` of its instance.
+    """
+    instances = []
+    for values in rows:
+        state = values["_state"] = ModelState()
+        state.adding, state.db = False, using
+        instance = model.__new__(model)
+        instance.__dict__ = values
+        instances.append(instance)
+    return instances
+
+
+def _get_compiler(queryset: QuerySet[Model, object]) -> Any:
+    return queryset.query.get_compiler(using=queryset.db)
+
+
+def is_compiling_subquery(compiler: Any) -> bool:
+    return compiler.query.subquery

@@ -16,6 +16,7 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.models.schedule import GONE_AFTER
+from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.schedules import firing
 from django_leasequeue.schedules.declarations import DECLARE_EVERY, Declared, Declarer
 from django_leasequeue.tasks.errors import message_of
@@ -122,7 +123,7 @@ class Scheduler(BackgroundThread):
     def _look(self) -> float | None:
         """Make the jobs that are due; return the seconds to sleep, None if nothing ticks."""
         # What a receiver writes is committed or rolled back with its own tick alone.
-        in_batch = not signals.before_schedule.has_listeners(Schedule)
+        in_batch = not has_receivers(signals.before_schedule, Schedule)
         most = _MOST if in_batch else _MOST_UNBATCHED
         found = self._read(most)
         due = [one for one in found if one.due_in <= 0]

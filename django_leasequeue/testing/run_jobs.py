@@ -36,6 +36,11 @@ from django_leasequeue.jobs.settle import SettleResult
 from django_leasequeue.jobs.wait import result_of
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import Outcome
+from django_leasequeue.private_api.transactions import (
+    get_commit_hooks,
+    needs_rollback,
+    set_needs_rollback,
+)
 from django_leasequeue.schedules import firing
 from django_leasequeue.schedules.declarations import declare
 from django_leasequeue.states import Status
@@ -380,10 +385,9 @@ def committing() -> Iterator[None]:
     with ExitStack() as earlier, ExitStack() as commits:
         for connection in _in_transactions():
             # Set aside, since a job's deferred writes would move them: see jobs/deferred.py.
-            earlier.callback(
-                setattr, connection, "run_on_commit", connection.run_on_commit
-            )
-            connection.run_on_commit = []
+            hooks = get_commit_hooks(connection)
+            earlier.callback(_restore_commit_hooks, connection, hooks.copy())
+            hooks.clear()
             captured = TestCase.captureOnCommitCallbacks(
                 using=connection.alias, execute=True
             )
@@ -403,21 +407,25 @@ def repairing_transactions(but: str | None = None) -> Iterator[None]:
     before stays so. `but`: an alias to leave alone.
     """
     marks = [
-        (one, one.savepoint(), len(one.run_on_commit))
+        (one, one.savepoint(), len(get_commit_hooks(one)))
         for one in _in_transactions()
-        if one.alias != but and not one.needs_rollback
+        if one.alias != but and not needs_rollback(one)
     ]
     yield
     for connection, mark, registered in marks:
-        if not connection.needs_rollback:
+        if not needs_rollback(connection):
             try:
                 connection.savepoint_commit(mark)
                 continue
             except DatabaseError:
                 pass  # PostgreSQL's, after an error that Django was not told of
-        connection.needs_rollback = False
+        set_needs_rollback(connection, False)
         connection.savepoint_rollback(mark)
-        del connection.run_on_commit[registered:]
+        del get_commit_hooks(connection)[registered:]
+
+
+def _restore_commit_hooks(connection: Any, hooks: list[Any]) -> None:
+    get_commit_hooks(connection)[:] = hooks
 
 
 def _in_transactions() -> list[Any]:

@@ -20,16 +20,15 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextvars import Context
 from dataclasses import dataclass
-from functools import partial
 from math import inf
 from typing import Any
 
 from django.core.cache import caches
 from django.db import connections
-from django.utils.functional import SimpleLazyObject
 
 from django_leasequeue import clock, loggers
 from django_leasequeue.loggers import LogLine
+from django_leasequeue.private_api.framework import set_lazy_connection
 from django_leasequeue.worker.call_queue import MAX_CALLS, CallQueue
 from django_leasequeue.worker.log import FORMATTER, logger, make_safe, plural, try_write
 from django_leasequeue.worker.run import transaction_renewal
@@ -201,8 +200,7 @@ def _set_overrides() -> None:
     transaction_renewal.enter(None)
     # The cache clients in a job's context aren't thread-safe.
     for alias in caches:
-        client: Any = SimpleLazyObject(partial(caches.create_connection, alias))
-        caches[alias] = client
+        set_lazy_connection(caches, alias)
 
 
 def _close_connections() -> None:

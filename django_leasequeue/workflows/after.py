@@ -11,6 +11,10 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 from django.db import router
 from django.db.models import Model, QuerySet
 
+from django_leasequeue.private_api.querysets import (
+    get_cached_results,
+    get_explicit_alias,
+)
 from django_leasequeue.tasks.job_spec import (
     After,
     Follows,
@@ -230,12 +234,12 @@ def _follows(
 
 def _read_from_primary(jobs: QuerySet[Job, object], using: str) -> list[object]:
     """Evaluate a queryset where its rows are written: a replica may lack some of them."""
-    cached = jobs._result_cache
+    cached = get_cached_results(jobs)
     if cached and all(
         isinstance(one, Model) and one._state.db == using for one in cached
     ):
         return list(cached)
-    alias = jobs._db  # type: ignore[attr-defined]
+    alias = get_explicit_alias(jobs)
     if alias != using:
         # Without a router, the hint keeps a queryset of another database there.
         hint = jobs.model()

@@ -65,6 +65,8 @@ T = TypeVar("T")
 class Command(StrictCommand):
     """Start a worker. The defaults of its options are the settings in LEASEQUEUE."""
 
+    # False under call_command().
+    _is_command_line = False
     help = (
         "Runs jobs until it receives SIGTERM, SIGINT or SIGHUP. It then stops claiming, waits "
         "for running jobs, releases those that don't finish in time, and exits with 0. A "
@@ -168,6 +170,7 @@ class Command(StrictCommand):
         def stop(_: object) -> NoReturn:
             raise StoppedBySignal
 
+        self._is_command_line = True
         with handled(stop):
             super().run_from_argv(argv)
 
@@ -193,7 +196,7 @@ class Command(StrictCommand):
             with output.deferred(), untraced():
                 self._handle(arguments)
         finally:
-            if not getattr(self, "_called_from_command_line", False):
+            if not self._is_command_line:
                 undo()  # as in a test, whose other tests write no log
 
     def _handle(self, arguments: dict[str, Any]) -> None:
@@ -252,8 +255,7 @@ class Command(StrictCommand):
 
     def _leave_behind(self, left: int, code: int) -> None:
         """Exit at once if jobs, callbacks or log handlers still run and would delay the exit."""
-        is_command_line = getattr(self, "_called_from_command_line", False)
-        if is_command_line and (left or not output.flush(0)):
+        if self._is_command_line and (left or not output.flush(0)):
             threads.exit_worker(code)
 
 

@@ -12,6 +12,7 @@ from math import inf
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.claim import Claim
+from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.schedules.scheduler import Scheduler
 from django_leasequeue.signals import worker_started, worker_stopped
 from django_leasequeue.worker import output
@@ -96,7 +97,7 @@ class Loop:
             with untraced(), Watched() as watched:
                 left = self._work(watched)
         finally:
-            if is_worker and worker_stopped.receivers:
+            if is_worker and has_receivers(worker_stopped):
                 # A receiver may flush an exporter, which needs the last spans and lines by then.
                 output.flush(_EXPORT)
                 # The receivers pause only the inner watch. Without the outer one, a child that

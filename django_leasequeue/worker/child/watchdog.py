@@ -20,6 +20,7 @@ from django.db import connections
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
+from django_leasequeue.private_api.connections import calls_execute_wrappers
 from django_leasequeue.worker import liveness
 from django_leasequeue.worker.child.runs import HeldRuns, Run
 from django_leasequeue.worker.database import longest_statement
@@ -303,8 +304,9 @@ def _database_call(stack: list[FrameType]) -> FrameType | None:
         call = stack[0]  # these modules call the driver's C code directly
     for frame in stack:
         module = _module_of(frame)
-        is_wrapper = frame.f_code.co_name == "_execute_with_wrappers"
-        if is_wrapper or module.startswith(("django.dispatch.", "logging")):
+        if calls_execute_wrappers(frame) or module.startswith(
+            ("django.dispatch.", "logging")
+        ):
             break
         if module.startswith(_DATABASE_MODULES):
             call = frame

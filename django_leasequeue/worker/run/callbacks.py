@@ -24,6 +24,7 @@ from django_leasequeue.jobs.settle import SettleResult, Verdict
 from django_leasequeue.loggers import worker_thread
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater, Succeeded
+from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.signals import job_settled
 from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.options import Answers, TaskOptions
@@ -69,7 +70,7 @@ def started(
 async def astarted(job: ClaimedJob, task: TaskOptions | None, using: str) -> None:
     """Do the same for a job of an `async def` task, in a thread."""
     has_adapter = task is not None and task.adapter is not None
-    if has_adapter or signals.job_started.has_listeners(Job):
+    if has_adapter or has_receivers(signals.job_started, Job):
         await sync_to_async(_started_elsewhere, thread_sensitive=False)(
             job, task, using
         )
@@ -129,11 +130,11 @@ class CallbackThreads(QueueThreads[Run | KilledRun]):
     def take(self, runs: list[Run]) -> list[Run]:
         """Have the callbacks of runs called; return the runs that have none. Never waits."""
         # Most jobs have none, and for them this must cost next to nothing.
-        has_receivers = job_settled.has_listeners(Job)
+        is_observed = has_receivers(job_settled, Job)
         wanted = [
             run
             for run in runs
-            if run.stored and (has_receivers or _wants(run.task, run.stored))
+            if run.stored and (is_observed or _wants(run.task, run.stored))
         ]
         if not wanted:
             return runs
@@ -344,15 +345,14 @@ def settled(
 
 def send(signal: Signal, job: ClaimedJob, **more: Any) -> None:
     """Send a signal about a job in this thread. Never raises."""
-    # `receivers` is quicker to look at than has_listeners(), and mostly empty.
-    if signal.receivers and signal.has_listeners(Job):
+    if has_receivers(signal, Job):
         name = "job_started" if signal is signals.job_started else "job_settled"
         _send(name, job, partial(signal.send_robust, Job, claimed=job, **more))
 
 
 def send_about_worker(signal: Signal, worker: str, using: str) -> None:
     """Send worker_started or worker_stopped in this thread. Never raises."""
-    if not signal.has_listeners(Worker):
+    if not has_receivers(signal, Worker):
         return
     try:
         with JobConnections(), ForkBarrier(), worker_thread():

@@ -4,7 +4,6 @@ The pool is shared by all threads. It does not test or reset its connections unl
 counts those that are checked out, and knows nothing of forks.
 """
 
-import sys
 import weakref
 from collections.abc import Callable
 from functools import partial
@@ -14,6 +13,7 @@ import django
 from django.db import connections
 
 from django_leasequeue import clock
+from django_leasequeue.private_api.postgresql import get_lending_pool
 
 # Maps each driver's connection to the time of its last checkout.
 _handed_out_at: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
@@ -50,9 +50,9 @@ def _check(is_doubtful: Callable[[float], bool], driver: Any) -> None:
     _handed_out_at[driver] = clock.now()
 
 
-def is_pooled(driver: Any) -> bool:
-    """Whether a driver's connection belongs to a pool."""
-    return getattr(driver, "_pool", None) is not None
+def is_pooled(connection: Any, driver: Any) -> bool:
+    """Return whether the driver is checked out from the connection's pool."""
+    return get_lending_pool(connection, driver) is not None
 
 
 def disconnect(driver: Any) -> None:
@@ -61,13 +61,7 @@ def disconnect(driver: Any) -> None:
     driver.pgconn.finish()
 
 
-def discard_pooled(driver: Any) -> None:
+def discard_pooled(connection: Any, driver: Any) -> None:
     """Close a pool's connection, and have the pool open another one in its place."""
     disconnect(driver)
-    driver._pool.putconn(driver)
-
-
-def pools_by_alias() -> dict[str, Any]:
-    """Return Django's own dictionary of the pools by alias."""
-    module = sys.modules.get("django.db.backends.postgresql.base")
-    return getattr(getattr(module, "DatabaseWrapper", None), "_connection_pools", {})
+    get_lending_pool(connection, driver).putconn(driver)

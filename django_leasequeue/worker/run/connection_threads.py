@@ -17,12 +17,15 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, Generic, TypeVar
 
-from asgiref.sync import SyncToAsync, ThreadSensitiveContext
+from asgiref.sync import ThreadSensitiveContext
 from django.core.cache import caches
 from django.db import connections
-from django.utils.functional import SimpleLazyObject
 
 from django_leasequeue import clock
+from django_leasequeue.private_api.framework import (
+    add_lazy_connections,
+    get_context_executors,
+)
 from django_leasequeue.worker.liveness import Watched, current_runs
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.run.connections import (
@@ -50,10 +53,7 @@ def keep_clients() -> None:
     """
     handlers: tuple[Any, ...] = (caches, task_backends)
     for handler in filter(None, handlers):
-        for alias in handler:
-            if not hasattr(handler._connections, alias):
-                make = partial(handler.create_connection, alias)
-                handler[alias] = SimpleLazyObject(make)
+        add_lazy_connections(handler)
 
 
 class QueueThreads(Generic[Item]):
@@ -202,7 +202,7 @@ class CoroutineConnections(Executor):
 
     async def __aenter__(self) -> JobConnections:
         await self._context.__aenter__()
-        SyncToAsync.context_to_thread_executor[self._context] = self
+        get_context_executors()[self._context] = self
         return self._connections
 
     def submit(self, call: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
@@ -216,7 +216,7 @@ class CoroutineConnections(Executor):
         return self._thread.submit(call, *args, **kwargs)
 
     async def __aexit__(self, kind: Any, error: Any, trace: Any) -> None:
-        SyncToAsync.context_to_thread_executor.pop(self._context, None)
+        get_context_executors().pop(self._context, None)
         await self._context.__aexit__(kind, error, trace)
         if self._thread is None:
             return

@@ -15,12 +15,19 @@ from collections.abc import Callable, Sequence
 from queue import Empty, SimpleQueue
 from typing import Any, Self, TypeVar
 
-from django.db import Error, connections
+from django.db import connections
 from django.db.backends.signals import connection_created
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
 from django_leasequeue.db import transactions
+from django_leasequeue.private_api.connections import has_had_errors
+from django_leasequeue.private_api.postgresql import get_pools_by_alias
+from django_leasequeue.private_api.transactions import (
+    clear_transaction_state,
+    get_atomic_depth,
+    roll_back_to_depth,
+)
 from django_leasequeue.worker import threads
 from django_leasequeue.worker.liveness import Paused, ProjectCode
 from django_leasequeue.worker.log import logger
@@ -145,7 +152,7 @@ def close_all() -> None:
 def distrust_idle() -> None:
     """Have each thread open new connections for its next job instead of those that it kept."""
     sessions.distrust_idle()
-    for pool in list(connection_pools.pools_by_alias().values()):
+    for pool in list(get_pools_by_alias().values()):
         if hasattr(pool, "drain"):  # since psycopg_pool 3.3
             pool.drain()
 
@@ -178,7 +185,7 @@ def _opened(connection: Any, **_: Any) -> None:
     """Take note of a new connection: the receiver of connection_created."""
     _known.add(connection)
     transaction_renewal.watch(connection)
-    if connection_pools.is_pooled(connection.connection):
+    if connection_pools.is_pooled(connection, connection.connection):
         connection_pools.used.add(connection.connection)
     known = getattr(_thread, "connections", None)
     if known is None:
@@ -197,15 +204,13 @@ class _Before:
         self.in_transaction = False
         if connection is None:
             return
-        self.atomic = connection.in_atomic_block
-        self.blocks = len(connection.atomic_blocks)
-        self.savepoints = len(connection.savepoint_ids)
-        self.in_transaction = self.atomic or _is_manual(connection)
+        self.depth = get_atomic_depth(connection)
+        self.in_transaction = connection.in_atomic_block or _is_manual(connection)
 
     def has_left_open(self, connection: Any) -> bool:
         """Roll back a transaction that the job left open; return whether there was one."""
         if self.in_transaction:
-            return self._unwind(connection)
+            return roll_back_to_depth(connection, self.depth)
         if not connection.settings_dict["AUTOCOMMIT"]:
             # By the project's own choice there is always one.
             _roll_back(connection)
@@ -214,25 +219,6 @@ class _Before:
             _roll_back(connection)
             return True
         return False
-
-    def _unwind(self, connection: Any) -> bool:
-        """Roll back the atomic blocks that the job entered and did not leave.
-
-        The transaction that was open before the job stays; returns whether there were any.
-        """
-        blocks, savepoints = connection.atomic_blocks, connection.savepoint_ids
-        if len(blocks) <= self.blocks:
-            return False
-        inner = savepoints[self.savepoints :]
-        del blocks[self.blocks :], savepoints[self.savepoints :]
-        connection.in_atomic_block = connection.needs_rollback = self.atomic
-        if inner and inner[0] is not None:
-            connection.needs_rollback = False
-            try:
-                connection.savepoint_rollback(inner[0])
-            except Error:
-                connection.needs_rollback = True
-        return True
 
 
 # That of a connection that the job itself was the first to use.
@@ -246,7 +232,7 @@ def _release(connection: Any) -> None:
 
 def _end_if_broken(connection: Any) -> None:
     """Close a connection that middleware could not go on using after the task."""
-    is_broken = connection.errors_occurred and not connection.is_usable()
+    is_broken = has_had_errors(connection) and not connection.is_usable()
     if is_broken or not connection.autocommit:
         _end(connection)
 
@@ -275,7 +261,7 @@ def _roll_back(connection: Any) -> None:
 def _end(connection: Any) -> None:
     """Close a connection that no other job may have."""
     # A pool would only take it back, and hand it to another task as it is.
-    is_pooled = connection_pools.is_pooled(connection.connection)
+    is_pooled = connection_pools.is_pooled(connection, connection.connection)
     _or_drop(connection, _drop if is_pooled else _close)
 
 
@@ -303,8 +289,8 @@ def _drop(connection: Any) -> None:
     driver = connection.connection
     forget(connection)
     with contextlib.suppress(Exception):
-        if connection_pools.is_pooled(driver):
-            connection_pools.discard_pooled(driver)
+        if connection_pools.is_pooled(connection, driver):
+            connection_pools.discard_pooled(connection, driver)
         else:
             driver.close()
 
@@ -365,7 +351,7 @@ class ForkBarrier(ProjectCode):
 
 def _give_up_connections() -> None:
     # Pools lead to the worker's sockets, and their threads are not here: new ones are opened.
-    by_alias = connection_pools.pools_by_alias()
+    by_alias = get_pools_by_alias()
     _inherited.append(dict(by_alias))
     by_alias.clear()
     nowhere = os.open(os.devnull, os.O_RDWR)
@@ -386,9 +372,4 @@ def forget(connection: Any) -> None:
     """Reset Django's wrapper to a connection that was never opened; the server is not told."""
     sessions.of(connection).forget()
     connection.connection = None
-    connection.in_atomic_block = False
-    connection.closed_in_transaction = False
-    connection.needs_rollback = False
-    connection.savepoint_ids = []
-    connection.atomic_blocks = []
-    connection.run_on_commit = []
+    clear_transaction_state(connection)

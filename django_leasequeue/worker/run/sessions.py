@@ -21,6 +21,14 @@ from django.utils.functional import cached_property
 from django_leasequeue import clock
 from django_leasequeue.db.session_reset import SessionReset, session_reset
 from django_leasequeue.db.transactions import open_transaction
+from django_leasequeue.private_api.connections import (
+    clear_query_log,
+    detach_driver,
+    extend_max_age,
+    get_driver_factory,
+    get_execute_wrappers,
+    set_driver_factory,
+)
 from django_leasequeue.worker.run import connection_pools
 
 # A connection unused for so many seconds is closed, or, if there is a job or CONN_MAX_AGE keeps it,
@@ -72,8 +80,9 @@ class Sessions:
             connection, "Database", None
         )  # the dummy backend has none
         self._errors = (Error, getattr(driver_module, "Error", Error))
-        self._open, self._close = connection.get_new_connection, connection.close
-        connection.get_new_connection, connection.close = self._get_driver, self.close
+        self._open, self._close = get_driver_factory(connection), connection.close
+        set_driver_factory(connection, self._get_driver)
+        connection.close = self.close
         #: The driver's connection, from its reset until the next connect().
         self.kept: Any = None
         self._keep = False
@@ -103,10 +112,10 @@ class Sessions:
             return
         self._reset.mark_set_up()
         connection = self._connection
-        is_pooled = connection_pools.is_pooled(connection.connection)
+        is_pooled = connection_pools.is_pooled(connection, connection.connection)
         if connection.settings_dict["CONN_MAX_AGE"] == 0 and not is_pooled:
             # Otherwise a task that calls close_old_connections() would close it.
-            connection.close_at += _MAX_AGE
+            extend_max_age(connection, _MAX_AGE)
 
     def release(self) -> None:
         """End the session: reset the connection and keep it, or close it.
@@ -115,7 +124,7 @@ class Sessions:
         """
         connection = self._connection
         driver = connection.connection
-        if connection_pools.is_pooled(driver):
+        if connection_pools.is_pooled(self._connection, driver):
             self._reset_for_pool(driver)
             self._close()
         elif clock.now() < self._expires_at and self._try_reset(driver):
@@ -133,7 +142,9 @@ class Sessions:
             with contextlib.suppress(*self._errors):
                 kept.close()
         driver = self._connection.connection
-        if self._attributes is not None and connection_pools.is_pooled(driver):
+        if self._attributes is not None and connection_pools.is_pooled(
+            self._connection, driver
+        ):
             # A task closes it, and the pool could hand it to another job at once.
             self._reset_for_pool(driver)
         self._close()
@@ -179,7 +190,7 @@ class Sessions:
                 kept.close()
         driver = self._open_driver(params)
         while self._attributes is not None and not self._ensure_clean(driver):
-            connection_pools.discard_pooled(driver)
+            connection_pools.discard_pooled(self._connection, driver)
             driver = self._open_driver(params)
         return driver
 
@@ -189,7 +200,7 @@ class Sessions:
         Requests and the threads that tasks start return theirs to the pool without a reset.
         """
         if (
-            not connection_pools.is_pooled(driver)
+            not connection_pools.is_pooled(self._connection, driver)
             or driver not in connection_pools.used
         ):
             return True
@@ -199,7 +210,7 @@ class Sessions:
         with contextlib.suppress(*self._errors):
             driver.autocommit = True
             is_reset = self._reset is not None and self._reset.reset()
-        connection.connection, connection.errors_occurred = None, False
+        detach_driver(connection)
         # For the backend to forget what it has cached about the session.
         self._close()
         return is_reset
@@ -210,7 +221,11 @@ class Sessions:
         self._reset = None
         driver = self._open(params)
         max_age = connection.settings_dict["CONN_MAX_AGE"]
-        if self._keep or max_age != 0 or connection_pools.is_pooled(driver):
+        if (
+            self._keep
+            or max_age != 0
+            or connection_pools.is_pooled(self._connection, driver)
+        ):
             self._reset = session_reset(connection, driver, params)
             self._params = params
             lifetime = math.inf if max_age is None else max_age or _MAX_AGE
@@ -230,13 +245,14 @@ class Sessions:
             return False
         connection.connection = driver
         try:
-            must_test = connection.health_check_enabled or is_doubtful(self._idle_since)
+            always_test = connection.settings_dict["CONN_HEALTH_CHECKS"]
+            must_test = always_test or is_doubtful(self._idle_since)
             if must_test and not connection.is_usable():
                 return False
             self._reset.resume()
             return True
         finally:
-            connection.connection, connection.errors_occurred = None, False
+            detach_driver(connection)
 
 
 def _was_cut(driver: Any) -> bool:
@@ -257,19 +273,18 @@ class _Attributes:
     __slots__ = ("_values", "_wrappers")
 
     def __init__(self, connection: Any) -> None:
-        if connection.queries_log and not connection.force_debug_cursor:
-            # With DEBUG on, Django keeps every statement, and forgets them at each request.
-            connection.queries_log.clear()
+        # With DEBUG on, Django keeps every statement, and forgets them at each request.
+        clear_query_log(connection)
         self._values = vars(connection).copy()
-        self._wrappers = connection.execute_wrappers.copy()
+        self._wrappers = get_execute_wrappers(connection).copy()
 
     def restore(self, connection: Any) -> None:
         """Undo all changes since the copy was made."""
         values, saved = vars(connection), self._values
         if values["connection"] is not saved["connection"]:
             return  # SQLite in memory, whose connection Django never closes
-        saved["execute_wrappers"][:] = self._wrappers
         values.update(saved)
+        get_execute_wrappers(connection)[:] = self._wrappers
         if len(values) == len(saved):
             return
         for name in values.keys() - saved.keys():

@@ -27,6 +27,7 @@ from django.db.backends.signals import connection_created
 from django_leasequeue import clock
 from django_leasequeue.db.statement_cancel import cancel_statement, session_id
 from django_leasequeue.exceptions import JobTimeout
+from django_leasequeue.private_api.connections import get_execute_wrappers
 from django_leasequeue.worker.liveness import Paused
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.threads import call_untraced
@@ -101,7 +102,7 @@ class StatementCanceller:
                         self._wait_for_cancel(connection)
                     self._guards.pop(connection)()
                 with contextlib.suppress(ValueError):
-                    connection.execute_wrappers.remove(self._execute)
+                    get_execute_wrappers(connection).remove(self._execute)
 
     @property
     def sessions(self) -> list[tuple[str, int]]:
@@ -155,9 +156,8 @@ class StatementCanceller:
     def _register(self, own: list[Any], connection: Any) -> None:
         if connection not in own:
             own.append(connection)
-        if self._execute not in connection.execute_wrappers:
-            # Not appended: Django's execute_wrapper() pops the last one when its block ends.
-            connection.execute_wrappers.insert(0, self._execute)
+        if self._execute not in get_execute_wrappers(connection):
+            get_execute_wrappers(connection).insert(0, self._execute)
         try:
             session = session_id(connection)
         except connection.Database.Error:

@@ -25,6 +25,7 @@ from django_leasequeue.exceptions import JobRunAborted, StepRefused
 from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.steps import LONGEST_STEP, step_names, step_result
+from django_leasequeue.private_api.transactions import is_test_case_block
 from django_leasequeue.storable_text import breaks_databases
 from django_leasequeue.tasks import serialization
 from django_leasequeue.worker.liveness import Paused
@@ -372,8 +373,7 @@ def _as_recorded(name: str, value: Any) -> tuple[Any, str]:
 def _is_in_transaction(connection: Any) -> bool:
     """Whether this thread has a transaction open there, other than that of a TestCase."""
     if connection.in_atomic_block:
-        blocks = connection.atomic_blocks
-        return not (blocks and getattr(blocks[-1], "_from_testcase", False))
+        return not is_test_case_block(connection, -1)
     settings = connection.settings_dict
     return connection.connection is not None and (
         settings["AUTOCOMMIT"] and not connection.autocommit

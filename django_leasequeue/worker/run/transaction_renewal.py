@@ -19,6 +19,11 @@ from django_leasequeue.db import transactions
 from django_leasequeue.db.errors import in_transaction
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.lease_guard import own_row
+from django_leasequeue.private_api.connections import get_execute_wrappers
+from django_leasequeue.private_api.transactions import (
+    needs_rollback,
+    set_needs_rollback,
+)
 
 
 class _Context(Protocol):
@@ -57,8 +62,7 @@ def watch(connection: Any) -> None:
         connection.commit = partial(_commit, connection.commit)
         connection.rollback = partial(_roll_back, connection.rollback, connection)
         if not connection.features.has_select_for_update:
-            # As the first: a block that adds another takes away the last one at its end.
-            connection.execute_wrappers.insert(0, _execute)
+            get_execute_wrappers(connection).insert(0, _execute)
 
 
 def _commit(commit: Callable[[], None]) -> None:
@@ -111,11 +115,11 @@ def renew_if_due(job: ClaimedJob, context: _Context) -> bool:
         return _renew(job, context.database)
     except Error:
         connection = connections[context.database]
-        if not connection.needs_rollback:
+        if not needs_rollback(connection):
             return False
         # The server has undone the whole transaction, as after a deadlock, and not only the
         # renewal. It must not seem to be committed.
-        connection.needs_rollback = connection.in_atomic_block
+        set_needs_rollback(connection, connection.in_atomic_block)
         raise
 
 

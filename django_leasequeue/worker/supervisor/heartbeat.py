@@ -14,6 +14,7 @@ from django.db import Error, models
 
 from django_leasequeue import clock, db
 from django_leasequeue.models import Worker
+from django_leasequeue.private_api.querysets import raw_delete
 from django_leasequeue.worker.database import TimeLimit, lift_time_limit
 from django_leasequeue.worker.options import WorkerOptions
 
@@ -151,7 +152,7 @@ def _delete(workers: models.QuerySet[Worker]) -> None:
     if any(field.is_relation for field in fields):
         workers.delete()  # A model of the project refers to workers, and has an on_delete.
     else:
-        workers._raw_delete(workers.db)
+        raw_delete(workers)
 
 
 def _own_version() -> str:

@@ -96,6 +96,10 @@ STATEMENTS = _files(
 # transaction sees, locks or assigns in another way.
 PER_DATABASE = _files(
     "database",
+    "index_hints",
+    "private_api_connections",
+    "private_api_querysets",
+    "private_api_transactions",
     "atomic",
     "connections",
     "errors",
@@ -130,6 +134,7 @@ ON_POSTGRES = _files(
 # and locks show more. MySQL has what meets its own ids, types, errors, snapshots and plans.
 ON_MYSQL = _files(
     "database",
+    "private_api_connections",
     "claim",
     "connections",
     "dedup_isolation",
@@ -181,6 +186,11 @@ PER_DJANGO = _files(
     "backend_runs",
     "backend_tasks",
     "dumps",
+    "private_api_admin",
+    "private_api_connections",
+    "private_api_framework",
+    "private_api_querysets",
+    "private_api_transactions",
     "runjobs",
 )
 # What meets what differs between Pythons: signals, child processes, how a run is interrupted,
@@ -190,7 +200,7 @@ PER_PYTHON = [
     *_files("crash", "cancel", "demo", "readme", "sigkill", "sigterm", "timeout"),
 ]
 # What meets neither Django nor Python nor a database, but the package's own files.
-OWN_FILES = _files("unit", "catalog", "layers", "packaging", "site")
+OWN_FILES = _files("unit", "catalog", "layers", "packaging", "private_names", "site")
 # In the order in which they start: the longest first, so that all end at about one time.
 PARTS = [
     "kills",

@@ -1,0 +1,46 @@
+"""Access to the internals of signals, requests, connection handlers and asgiref's threads."""
+
+from collections.abc import MutableMapping
+from concurrent.futures import Executor
+from functools import partial
+from typing import Any
+
+from asgiref.sync import SyncToAsync
+from django.dispatch import Signal
+from django.utils.functional import LazyObject, SimpleLazyObject, empty
+
+
+def has_receivers(signal: Signal, sender: type | None = None) -> bool:
+    """Return whether the signal has a receiver for `sender`. None stands for any sender."""
+    # The list is usually empty, and reading it is much faster than has_listeners().
+    return bool(signal.receivers) and (sender is None or signal.has_listeners(sender))
+
+
+def get_loaded_user(request: Any) -> Any:
+    """Return the request's user if that needs no query, or else None."""
+    user = getattr(request, "user", None)
+    if isinstance(user, LazyObject) and user.__dict__["_wrapped"] is empty:
+        # Only `await request.auser()` sets this attribute.
+        return getattr(request, "_acached_user", None)
+    return user
+
+
+def add_lazy_connections(handler: Any) -> None:
+    """Add a lazy object to a handler such as `caches` for each alias that is still unused."""
+    for alias in handler:
+        if not hasattr(handler._connections, alias):
+            set_lazy_connection(handler, alias)
+
+
+def set_lazy_connection(handler: Any, alias: str) -> None:
+    """Give this context its own connection for an alias, which is created on first use."""
+    handler[alias] = SimpleLazyObject(partial(handler.create_connection, alias))
+
+
+def get_context_executors() -> MutableMapping[Any, Executor]:
+    """Return asgiref's own mapping from a ThreadSensitiveContext to its executor.
+
+    In that context, sync_to_async() submits its calls to the executor.
+    """
+    executors: Any = SyncToAsync.context_to_thread_executor
+    return executors

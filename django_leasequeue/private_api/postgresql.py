@@ -1,0 +1,68 @@
+"""Access to the internals of psycopg, its pool, and Django's PostgreSQL backend.
+
+Importing this module doesn't need a driver for PostgreSQL.
+"""
+
+import sys
+from collections import deque
+from typing import Any
+
+
+def get_configured_pool(connection: Any) -> Any:
+    """Return the pool from which a connection takes its drivers, or None."""
+    return connection.pool if connection.vendor == "postgresql" else None
+
+
+def get_lending_pool(connection: Any, driver: Any) -> Any:
+    """Return the pool from which the driver is checked out, or None."""
+    # Only a driver that has come from a pool has the attribute.
+    if driver is None or get_configured_pool(connection) is None:
+        return None
+    return driver._pool
+
+
+def get_pools_by_alias() -> dict[str, Any]:
+    """Return Django's own dictionary of the pools."""
+    module = sys.modules.get("django.db.backends.postgresql.base")
+    # The backend may be unused, or another thread may be importing it.
+    backend = getattr(module, "DatabaseWrapper", None)
+    return {} if backend is None else backend._connection_pools
+
+
+def configure_session(connection: Any, driver: Any) -> None:
+    """Set the time zone and the role of the settings, as Django does when its pool connects."""
+    connection._configure_connection(driver)
+
+
+def has_used_named_cursors(connection: Any) -> bool:
+    """Return whether iterator() has ever opened a server-side cursor on the connection."""
+    return connection._named_cursor_idx > 0
+
+
+def create_server_binding_cursor(driver: Any) -> Any:
+    """Return a psycopg 3 cursor that sends parameters separately and can prepare statements."""
+    from django.db.backends.postgresql.base import ServerBindingCursor
+
+    cursor_class: Any = ServerBindingCursor
+    return cursor_class(driver)
+
+
+def uses_psycopg3() -> bool:
+    """Return whether Django uses psycopg 3 and not psycopg2. One of them must be installed."""
+    from django.db.backends.postgresql.psycopg_any import is_psycopg3
+
+    return is_psycopg3
+
+
+def get_message_lists(driver: Any) -> dict[str, list[Any] | deque[Any]]:
+    """Return the driver's own lists of handlers and undelivered messages, by name."""
+    if not hasattr(driver, "pgconn"):  # psycopg2
+        return {"notices": driver.notices, "notifies": driver.notifies}
+    lists = {
+        "notice handlers": driver._notice_handlers,
+        "notify handlers": driver._notify_handlers,
+    }
+    # Early releases of psycopg 3.2 have no backlog, and it is None while notifies() runs.
+    if (backlog := getattr(driver, "_notifies_backlog", None)) is not None:
+        lists["backlog"] = backlog
+    return lists

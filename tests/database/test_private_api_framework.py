@@ -1,0 +1,199 @@
+"""The internals of Django outside the ORM, and of asgiref, mean what the package assumes."""
+
+import asyncio
+import io
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import MISSING, fields, make_dataclass
+from datetime import date
+from pathlib import Path
+from unittest import mock
+
+import django
+import pytest
+from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
+from django.apps import AppConfig, apps
+from django.apps.registry import Apps
+from django.contrib.auth.middleware import AuthenticationMiddleware
+from django.contrib.sessions.backends.signed_cookies import SessionStore
+from django.core.cache import CacheHandler
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import (
+    BaseCommand,
+    call_command,
+    execute_from_command_line,
+    find_commands,
+    get_commands,
+)
+from django.core.management.base import OutputWrapper
+from django.dispatch import Signal
+from django.urls import get_resolver
+from django.utils import dateformat, formats, translation
+from django.utils.autoreload import iter_all_python_module_files
+from django.utils.functional import Promise
+from django.utils.module_loading import module_has_submodule
+from django.utils.text import Truncator, capfirst
+
+import django_leasequeue
+from django_leasequeue.management.commands import runjobs
+from django_leasequeue.private_api import framework
+from django_leasequeue.private_api.task_results import RETURN_VALUE, check_result_fields
+from tests import urls
+
+with_django_tasks = pytest.mark.skipif(
+    django.VERSION < (6, 0), reason="needs django.tasks"
+)
+
+
+def test_has_receivers_follows_connect_and_disconnect():
+    def receiver(**kwargs):
+        pass
+
+    signal = Signal(use_caching=True)
+    assert not framework.has_receivers(signal)
+    signal.connect(receiver, sender=int)
+    assert framework.has_receivers(signal) and framework.has_receivers(signal, int)
+    assert not framework.has_receivers(signal, str)
+    signal.disconnect(receiver, sender=int)
+    assert not framework.has_receivers(signal)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_user_is_returned_only_once_it_is_loaded(rf, is_async):
+    request = rf.get("/")
+    request.session = SessionStore()
+    AuthenticationMiddleware(lambda request: None)(request)
+    assert framework.get_loaded_user(request) is None
+
+    async def load():
+        return await request.auser()
+
+    assert (async_to_sync(load)() if is_async else request.user).is_anonymous
+    assert framework.get_loaded_user(request).is_anonymous
+
+
+def test_lazy_connections_leave_used_aliases_alone():
+    backend = {"BACKEND": "django.core.cache.backends.dummy.DummyCache"}
+    handler = CacheHandler({"used": backend, "unused": backend})
+    used = handler["used"]
+    with mock.patch.object(
+        handler, "create_connection", wraps=handler.create_connection
+    ) as create:
+        framework.add_lazy_connections(handler)
+        lazy = handler["unused"]
+        assert handler["used"] is used and not create.called
+        assert lazy.get("key") is None
+        create.assert_called_once_with("unused")
+
+
+def test_sync_to_async_uses_the_executor_of_its_context():
+    async def get_thread(executor):
+        async with ThreadSensitiveContext() as context:
+            framework.get_context_executors()[context] = executor
+            return await sync_to_async(threading.current_thread)()
+
+    with ThreadPoolExecutor(1, "chosen") as executor:
+        assert asyncio.run(get_thread(executor)).name.startswith("chosen")
+
+
+def test_app_registry_reports_the_stages_of_setup():
+    stages = []
+
+    class Config(AppConfig):
+        def import_models(self):
+            super().import_models()
+            assert sys._getframe(1).f_code is Apps.populate.__code__
+            stages.append(
+                ("models", self.apps.apps_ready, self.apps.loading, self.apps.ready)
+            )
+
+        def ready(self):
+            stages.append(
+                ("ready", self.apps.apps_ready, self.apps.loading, self.apps.ready)
+            )
+
+    registry = Apps([Config("json", sys.modules["json"])])
+    assert stages == [("models", True, True, False), ("ready", True, True, False)]
+    # The package recognizes other installed apps by the identity of this dictionary.
+    before = registry.app_configs
+    registry.set_installed_apps([])
+    assert registry.app_configs is not before
+
+
+def test_modules_commands_and_urls_are_discovered():
+    assert Path(django_leasequeue.__file__).resolve() in iter_all_python_module_files()
+    assert module_has_submodule(django_leasequeue, "tasks")
+    assert not module_has_submodule(django_leasequeue, "missing")
+    assert "runjobs" in find_commands(
+        f"{apps.get_app_config('leasequeue').path}/management"
+    )
+    assert get_commands()["runjobs"] == "django_leasequeue"
+    assert get_resolver().url_patterns is urls.urlpatterns
+
+
+def test_command_line_enters_through_run_from_argv():
+    with mock.patch.object(runjobs.Command, "run_from_argv") as run_from_argv:
+        with mock.patch.object(runjobs.Command, "execute"):
+            call_command("runjobs")
+        assert not run_from_argv.called
+        with mock.patch.object(django, "setup"):
+            execute_from_command_line(["manage.py", "runjobs"])
+    run_from_argv.assert_called_once_with(["manage.py", "runjobs"])
+    assert isinstance(BaseCommand(stdout=io.StringIO()).stdout, OutputWrapper)
+
+
+def test_text_utilities():
+    assert Truncator("abcdef").chars(4) == "abc…"
+    assert capfirst("job ID") == "Job ID"
+    assert isinstance(translation.gettext_lazy("job"), Promise)
+    assert dateformat.format(date(2030, 1, 2), "Y-m-d") == "2030-01-02"
+    with translation.override("de"):
+        assert formats.number_format(1234.5, 1, force_grouping=True) == "1.234,5"
+        assert formats.get_format("DATE_INPUT_FORMATS")[0] == "%d.%m.%Y"
+
+
+@with_django_tasks
+def test_task_result_has_the_fields_that_the_backend_sets():
+    from django.tasks import TaskResult
+    from django.tasks.base import TASK_REFRESH_ATTRS
+
+    # The import calls check_result_fields().
+    from django_leasequeue.backend import results
+
+    result = object.__new__(TaskResult)
+    object.__setattr__(result, "status", "SUCCESSFUL")
+    object.__setattr__(result, RETURN_VALUE, 7)
+    assert result.return_value == 7
+    assert results._REFRESHED == TASK_REFRESH_ATTRS
+
+
+@pytest.mark.parametrize(
+    "names", [["id"], ["id", "status", "added"], ["id", "renamed"]]
+)
+def test_other_fields_of_a_task_result_are_rejected(names):
+    with pytest.raises(ImproperlyConfigured, match="differs in these fields"):
+        check_result_fields(make_dataclass("TaskResult", names), {"id", "status"})
+
+
+@with_django_tasks
+def test_task_is_named_and_serialized_as_by_django():
+    from django.tasks import task
+    from django.utils.json import normalize_json
+
+    from django_leasequeue.backend.task import LeaseTask
+
+    assert task(find_commands).module_path == "django.core.management.find_commands"
+    assert normalize_json({"key": (b"text", 1)}) == {"key": ["text", 1]}
+    # The task of a stored job is built without the constructor, from these and the defaults.
+    provided = {
+        "func",
+        "takes_context",
+        "backend",
+        "queue_name",
+        "priority",
+        "run_after",
+    }
+    assert {
+        field.name for field in fields(LeaseTask) if field.default is MISSING
+    } <= provided
