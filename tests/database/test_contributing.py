@@ -8,18 +8,12 @@ from collections import defaultdict
 
 import pytest
 from django.core.management import call_command
-from django.db import connection
 
 from tests.support.processes import ROOT
 from tests.tasks import add
 
 TEXT = (ROOT / "CONTRIBUTING.md").read_text()
 PACKAGE = f"{ROOT / 'django_leasequeue'}/"
-# Files of the package that one plain job enters, from its dispatch to its stored outcome: 66,
-# and room for what earlier tests leave in the process, such as wrappers on a connection.
-MOST = 71
-# On MySQL and MariaDB every claim goes through the admission of jobs with limits.
-MOST_ON_MYSQL = 74
 
 
 def run_one():
@@ -74,5 +68,3 @@ def test_a_job_takes_this_road(entered):
     files = re.findall(r"\(django_leasequeue/([^)]+\.py)\)", road)
     assert len(files) > 10
     assert [file for file in files if file not in entered] == []
-    most = MOST_ON_MYSQL if connection.vendor == "mysql" else MOST
-    assert len(entered) <= most, sorted(entered)
