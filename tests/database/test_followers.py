@@ -14,7 +14,7 @@ from django_leasequeue.monitoring import figures
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import run_jobs
-from django_leasequeue.worker.child import maintenance
+from django_leasequeue.worker.child import dependency_checker, pruner
 from django_leasequeue.workflows import followers, groups
 from tests.support.factories import JobFactory
 from tests.support.job_rows import (
@@ -203,10 +203,10 @@ def test_a_worker_goes_on_where_a_look_ran_out_of_time(monkeypatch):
     monkeypatch.setattr(followers, "ROWS", 2)
     monkeypatch.setattr(groups, "CALLER_SECONDS", 0)
     for name in "_FOLLOWER_SECONDS", "_PAUSE", "_GROUP_PAUSE_FACTOR":
-        monkeypatch.setattr(maintenance, name, 0)
+        monkeypatch.setattr(pruner, name, 0)
     others, (first, *_, last) = links(5), links(9)
     first.cancel()
-    checker = maintenance.GroupChecker("default")
+    checker = dependency_checker.GroupChecker("default")
     checker.look()
     assert state(last) == "blocked"
     for _ in range(5):
@@ -216,10 +216,10 @@ def test_a_worker_goes_on_where_a_look_ran_out_of_time(monkeypatch):
 
 def test_a_long_sweep_does_not_hold_up_a_chain(monkeypatch):
     monkeypatch.setattr(followers, "ROWS", 2)
-    monkeypatch.setattr(maintenance, "_FOLLOWER_SECONDS", 0)
+    monkeypatch.setattr(dependency_checker, "_FOLLOWER_SECONDS", 0)
     _, (first, _) = links(6), links(2)
     Job.objects.settle([(claim()[-1], SUCCEEDED)])
-    checker = maintenance.GroupChecker("default")
+    checker = dependency_checker.GroupChecker("default")
     checker.note_outcomes([first.pk])
     assert checker.look() == 1
 

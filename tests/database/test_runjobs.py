@@ -28,7 +28,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import database, in_process
-from django_leasequeue.worker.child import maintenance
+from django_leasequeue.worker.child import pruner
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
 from django_leasequeue.worker.supervisor import child_process, lease_table
@@ -631,7 +631,7 @@ def test_in_process_a_lost_lease_is_told_to_the_task(announcement, monkeypatch):
 
 def test_102_threads_close_their_connections(drain_here, monkeypatch):
     # Nor does the pruner open one, however long this takes.
-    monkeypatch.setattr(maintenance, "_PRUNE_EVERY", 3600)
+    monkeypatch.setattr(pruner, "_PRUNE_EVERY", 3600)
     opened = []
 
     def note(connection, **kwargs):

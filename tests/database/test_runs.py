@@ -12,7 +12,7 @@ from django_leasequeue import db, history
 from django_leasequeue.models import Job, RunCount
 from django_leasequeue.monitoring import run_counts
 from django_leasequeue.outcomes import Cancelled, Failed, Succeeded
-from django_leasequeue.worker.child.maintenance import RunCounter
+from django_leasequeue.worker.child.run_counter import RunCounter
 from django_leasequeue.worker.child.runs import Run
 from tests import tasks
 from tests.support.callers import caller

@@ -11,7 +11,7 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Tally
 from django_leasequeue.monitoring import trends
 from django_leasequeue.monitoring.trends import MINUTE, history, tally, whole_minute
-from django_leasequeue.worker.child.maintenance import MinuteCounter
+from django_leasequeue.worker.child.pruner import MinuteCounter
 from tests.support.factories import JobFactory
 from tests.support.helpers import failing
 from tests.support.job_rows import statements

@@ -24,7 +24,7 @@ from django_leasequeue.outcomes import Cancelled, Outcome, Released
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import output
 from django_leasequeue.worker.child.claimer import HORIZON, PATIENCE, ClaimAhead
-from django_leasequeue.worker.child.maintenance import RunCounter
+from django_leasequeue.worker.child.run_counter import RunCounter
 from django_leasequeue.worker.child.runs import (
     CoroutinePool,
     HeldRuns,

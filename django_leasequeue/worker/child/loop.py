@@ -17,9 +17,10 @@ from django_leasequeue.schedules.scheduler import Scheduler
 from django_leasequeue.signals import worker_started, worker_stopped
 from django_leasequeue.worker import output
 from django_leasequeue.worker.child.claimer import Claimer, Claims
+from django_leasequeue.worker.child.dependency_checker import GroupChecker
 from django_leasequeue.worker.child.executor import Executor
 from django_leasequeue.worker.child.idle import idle_sleep
-from django_leasequeue.worker.child.maintenance import GroupChecker, Pruner
+from django_leasequeue.worker.child.pruner import Pruner
 from django_leasequeue.worker.child.runs import HeldRuns
 from django_leasequeue.worker.database import DatabaseReach, lift_time_limit
 from django_leasequeue.worker.liveness import Watched

@@ -13,7 +13,7 @@ def main():
     from django_leasequeue.db import deletes
     from django_leasequeue.jobs import remove
     from django_leasequeue.models import Job
-    from django_leasequeue.worker.child.maintenance import Pruner
+    from django_leasequeue.worker.child.pruner import Pruner
 
     remove.PRUNE_ROWS = 5
     delete, calls = deletes.delete, []

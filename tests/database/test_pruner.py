@@ -10,8 +10,7 @@ from django_leasequeue import clock
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import remove
 from django_leasequeue.models import Duty, Job, Tally
-from django_leasequeue.worker.child import maintenance
-from django_leasequeue.worker.child.maintenance import DutyLease, Pruner
+from django_leasequeue.worker.child.pruner import DutyLease, Pruner
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
 from django_leasequeue.worker.threads import Level
@@ -43,7 +42,7 @@ def end_lease():
 @pytest.fixture
 def pruner(monkeypatch):
     """Pruners that look often, each closed at the end."""
-    monkeypatch.setattr(maintenance, "_PRUNE_EVERY", 0.02)
+    monkeypatch.setattr("django_leasequeue.worker.child.pruner._PRUNE_EVERY", 0.02)
     started = []
 
     def start():
@@ -173,7 +172,7 @@ def test_156_it_ends_between_two_steps(pruner, monkeypatch):
 
 def test_one_that_lost_its_duty_ends(monkeypatch):
     monkeypatch.setattr(remove, "PRUNE_ROWS", 2)
-    monkeypatch.setattr(maintenance, "_RENEW_EVERY", 0)
+    monkeypatch.setattr("django_leasequeue.worker.child.pruner._RENEW_EVERY", 0)
     old(9)
     one = Pruner("default", "host:1")
     real, steps = one._turn.keep, []
@@ -208,7 +207,7 @@ def test_close_before_the_start():
 
 def test_a_worker_prunes_beside_its_work(monkeypatch):
     """From its start to its end."""
-    monkeypatch.setattr(maintenance, "_PRUNE_EVERY", 0.02)
+    monkeypatch.setattr("django_leasequeue.worker.child.pruner._PRUNE_EVERY", 0.02)
     old(3)
     worker = InProcess(options(), DrainProgress())
     with in_thread(worker.run):
@@ -221,7 +220,7 @@ def test_a_worker_prunes_beside_its_work(monkeypatch):
 
 def test_166_no_worker_fails_because_pruning_does(monkeypatch):
     """Case 166: not even if its rows can't be read at all."""
-    monkeypatch.setattr(maintenance, "_PRUNE_EVERY", 0.001)
+    monkeypatch.setattr("django_leasequeue.worker.child.pruner._PRUNE_EVERY", 0.001)
 
     def fail(*args, **options):
         raise OperationalError("as the test asked")

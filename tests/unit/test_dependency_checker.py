@@ -2,8 +2,8 @@
 
 import pytest
 
-from django_leasequeue.worker.child import maintenance
-from django_leasequeue.worker.child.maintenance import GroupChecker
+from django_leasequeue.worker.child import pruner
+from django_leasequeue.worker.child.dependency_checker import GroupChecker
 from django_leasequeue.workflows.groups import GroupCheck
 
 
@@ -20,7 +20,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch):
     clock = Clock()
-    monkeypatch.setattr(maintenance, "clock", clock)
+    monkeypatch.setattr(pruner, "clock", clock)
     return clock
 
 
@@ -46,7 +46,7 @@ def looks(clock, monkeypatch):
     class Model:
         objects = Jobs()
 
-    monkeypatch.setattr(maintenance, "Job", Model)
+    monkeypatch.setattr(pruner, "Job", Model)
     return looks
 
 
