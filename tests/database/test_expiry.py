@@ -20,7 +20,7 @@ from django_leasequeue.testing import moving_clock, run_jobs
 from django_leasequeue.worker import in_process
 from django_leasequeue.worker.child.claimer import Claimer
 from django_leasequeue.worker.database import DatabaseReach, lift_time_limit
-from django_leasequeue.worker.supervisor.lease_table import OrphanedJobs
+from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
 from tests.support.executor import Working
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, expire, ids, row, statements, temporary_task

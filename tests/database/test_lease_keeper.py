@@ -14,11 +14,8 @@ from django_leasequeue.states import Status
 from django_leasequeue.worker.supervisor import lease_table
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
 from django_leasequeue.worker.supervisor.lease_keeper import LeaseKeeper
-from django_leasequeue.worker.supervisor.lease_table import (
-    Holding,
-    LeaseTable,
-    OrphanedJobs,
-)
+from django_leasequeue.worker.supervisor.lease_table import Holding, LeaseTable
+from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, in_thread, paused
 from tests.support.job_rows import row

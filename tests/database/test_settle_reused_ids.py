@@ -22,7 +22,8 @@ from django_leasequeue.outcomes import (
 from django_leasequeue.worker import context as context_module
 from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.supervisor.killed_runs import read_killed
-from django_leasequeue.worker.supervisor.lease_table import Holding, OrphanedJobs, Term
+from django_leasequeue.worker.supervisor.lease_table import Holding, Term
+from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
 from tests.support.executor import Working
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, eventually

@@ -18,7 +18,8 @@ from django_leasequeue.worker.run import atomic, runner
 from django_leasequeue.worker.run.timeout import Deadlines, RunTimeLimit
 from django_leasequeue.worker.supervisor import killed_runs
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
-from django_leasequeue.worker.supervisor.lease_table import Holding, OrphanedJobs, Term
+from django_leasequeue.worker.supervisor.lease_table import Holding, Term
+from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
 from django_leasequeue.worker.threads import Level
 from tests.models import Effect
 from tests.support.factories import JobFactory

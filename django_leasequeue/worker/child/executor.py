@@ -49,7 +49,8 @@ from django_leasequeue.worker.run import (
 )
 from django_leasequeue.worker.run.callbacks import CallbackThreads, warn_not_called
 from django_leasequeue.worker.run.outcome_rules import failure, let_go
-from django_leasequeue.worker.run.step_store import ProgressWriter, StepStore
+from django_leasequeue.worker.run.progress_writer import ProgressWriter
+from django_leasequeue.worker.run.step_store import StepStore
 from django_leasequeue.worker.threads import Stop, untraced
 
 # Seconds that threads have to close their connections.

@@ -23,11 +23,8 @@ from django_leasequeue.worker.database import DatabaseRetry, TimeLimit
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.supervisor.heartbeat import Heartbeat
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun
-from django_leasequeue.worker.supervisor.lease_table import (
-    Holding,
-    LeaseTable,
-    OrphanedJobs,
-)
+from django_leasequeue.worker.supervisor.lease_table import Holding, LeaseTable
+from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
 from django_leasequeue.worker.threads import Wakeup, essential_thread
 
 # The longest sleep, in seconds: sleeping stops with the machine's own clock, while leases

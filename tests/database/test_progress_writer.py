@@ -10,8 +10,8 @@ from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker.child.runs import Run
-from django_leasequeue.worker.run import step_store
-from django_leasequeue.worker.run.step_store import ProgressWriter
+from django_leasequeue.worker.run import progress_writer
+from django_leasequeue.worker.run.progress_writer import ProgressWriter
 from tests.support.executor import Working
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually
@@ -32,7 +32,7 @@ def run(transactional_db):
 
 @pytest.fixture
 def writer(monkeypatch):
-    monkeypatch.setattr(step_store, "_EVERY", 0.01)
+    monkeypatch.setattr(progress_writer, "_EVERY", 0.01)
     made = ProgressWriter("default")
     yield made
     made.close(60)
@@ -47,7 +47,7 @@ def test_it_is_stored(run, writer):
 
 
 def test_the_newest_word_is_written_and_those_between_are_not(run, monkeypatch):
-    monkeypatch.setattr(step_store, "_EVERY", 3600)
+    monkeypatch.setattr(progress_writer, "_EVERY", 3600)
     written, real = [], type(Job.objects.all()).progress
 
     def progress(self, job, text):
