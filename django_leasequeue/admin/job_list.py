@@ -18,7 +18,7 @@ from django.http import HttpRequest
 from django.utils import timezone
 from django.utils.translation import gettext as _
 
-from django_leasequeue.admin import base, job_filters, job_page, job_search
+from django_leasequeue.admin import base, job_filters, job_page, job_periods, job_search
 from django_leasequeue.admin.base import NarrowList, NewestPaginator
 from django_leasequeue.admin.job_filters import Range, SearchedRange, Wanted
 from django_leasequeue.jobs.obstacles import (
@@ -76,7 +76,7 @@ class JobList(NarrowList):
     # Whether there are more than it has; and whether whole names were found by the search.
     is_cut = False
     is_whole = False
-    period: job_search.Period | None = None
+    period: job_periods.Period | None = None
     # The id at which it begins; 0 is the first of all.
     begin = 0
     where = Range()
@@ -178,7 +178,7 @@ class JobList(NarrowList):
             if not 0 <= self.begin <= job_search.LARGEST_ID:
                 raise ValueError
             if DISPATCHED in self.params:
-                self.period = job_search.Period.parse(self.params[DISPATCHED])
+                self.period = job_periods.Period.parse(self.params[DISPATCHED])
         except ValueError as error:
             raise IncorrectLookupParameters from error
         if self.begin and self.where.oldest_first:
@@ -190,7 +190,7 @@ class JobList(NarrowList):
         if self.period is None:
             return rows
         jobs = Job._base_manager.using(rows.db)
-        self.where = self.where.within(*job_search.range_of(jobs, self.period))
+        self.where = self.where.within(*job_periods.range_of(jobs, self.period))
         start, end = self.period.bounds()
         return rows.filter(created_at__gte=start, created_at__lt=end)
 
@@ -305,7 +305,7 @@ class JobList(NarrowList):
         first, *_rest, last = sorted(
             one.astimezone(zone).replace(tzinfo=None) for one in times
         )
-        longer, parts = job_search.choices(self.period, first, last)
+        longer, parts = job_periods.choices(self.period, first, last)
         back = None
         if self.period is not None:
             back = {
@@ -322,6 +322,6 @@ class JobList(NarrowList):
             "field_name": cast(Any, Job._meta.get_field("created_at")).verbose_name,
         }
 
-    def _to(self, period: job_search.Period | None) -> str:
+    def _to(self, period: job_periods.Period | None) -> str:
         new = {DISPATCHED: None if period is None else str(period)}
         return self.get_query_string(new)

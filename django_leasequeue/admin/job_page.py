@@ -21,9 +21,10 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_leasequeue import history, origins
-from django_leasequeue.admin import display
+from django_leasequeue.admin import display, hidden_data
 from django_leasequeue.admin.base import JobRow
-from django_leasequeue.admin.display import EMPTY, json_text, pretty, sentence
+from django_leasequeue.admin.display import EMPTY, json_text, pretty
+from django_leasequeue.admin.hidden_data import sentence
 from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import has_expired, holds, with_window
 from django_leasequeue.history import LONGEST_RESULT, run_time
@@ -372,7 +373,7 @@ def result_of(job: JobRow, step: Any) -> str:
     """Return the beginning of a step's result, as far as the user may see it."""
     if step.head is None:
         return ""
-    head = display.head_of_result(job, step.head, len(step.head) <= LONGEST_RESULT)
+    head = hidden_data.head_of_result(job, step.head, len(step.head) <= LONGEST_RESULT)
     return display.visible(head, LONGEST_RESULT)
 
 

@@ -13,7 +13,7 @@ from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext
 
 from django_leasequeue import db, time_formats
-from django_leasequeue.admin import display, job_page, job_search
+from django_leasequeue.admin import display, hidden_data, job_page, job_search
 from django_leasequeue.admin.base import JobRow, NewestPaginator, may
 from django_leasequeue.admin.dashboard import DashboardAdmin
 from django_leasequeue.admin.display import group
@@ -94,7 +94,7 @@ _values = partial(display.columns, Job, display.pretty)
 
 def arguments(job: JobRow) -> str:
     """Return the arguments by name, or those by position if they don't fit the task."""
-    found = display.named(job)
+    found = hidden_data.named(job)
     return display.pretty(job.args if found is None else found)
 
 
@@ -146,7 +146,7 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
     )
     list_display_links = ("id", TASK)
     paginator = NewestPaginator
-    hidden = display.OF_JOB
+    hidden = hidden_data.OF_JOB
     list_filter = (
         "status",
         StateFilter,
@@ -244,7 +244,7 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
         """Return the job with what the user may see of it; None if there is none."""
         job = super().get_object(request, object_id, from_field)
         if job is not None:
-            display.hide_data(job, self.has_see_arguments_permission(request))
+            hidden_data.hide_data(job, self.has_see_arguments_permission(request))
         return job
 
     def get_fieldsets(self, request: HttpRequest, obj: JobRow | None = None) -> Any:
@@ -253,7 +253,7 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
         if obj is None:
             return groups
         optional = OPTIONAL
-        if display.named(obj) is not None:
+        if hidden_data.named(obj) is not None:
             # The page shows all arguments by name, in the field "args".
             optional = {**OPTIONAL, "kwargs": ()}
         if getattr(obj, "has_dependencies", False):

@@ -21,7 +21,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from django_leasequeue import time_formats
-from django_leasequeue.admin import display
+from django_leasequeue.admin import display, hidden_data
 from django_leasequeue.admin.base import ReadOnlyAdmin, may, of_admin
 from django_leasequeue.admin.display import group
 from django_leasequeue.admin.schedule_form import FIELDS, ScheduleForm
@@ -90,14 +90,16 @@ class ScheduleAdmin(ReadOnlyAdmin):
     list_display_links = ("name",)
     sortable_by = ("name",)
     search_fields = ("name", "task")
-    hidden = display.OF_SCHEDULE
+    hidden = hidden_data.OF_SCHEDULE
     form = ScheduleForm
     actions = ("pause", "resume", "run_now")
 
-    fieldsets = _decided(display.OF_SCHEDULE, "starts_at", "ends_at", hidden=["shown"])
+    fieldsets = _decided(
+        hidden_data.OF_SCHEDULE, "starts_at", "ends_at", hidden=["shown"]
+    )
     # Of one that the user can't change.
     fixed = _decided(
-        display.columns(Schedule, display.pretty, *display.OF_SCHEDULE),
+        display.columns(Schedule, display.pretty, *hidden_data.OF_SCHEDULE),
         *_times("starts_at", "ends_at"),
     )
     seen: Any = (
@@ -175,7 +177,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         schedule = super().get_object(request, object_id, from_field)
         if schedule is not None and not self.has_change_permission(request, schedule):
             may_see = may(request, "leasequeue.view_job_arguments")
-            display.draw_schedule(schedule, may_see)
+            hidden_data.draw_schedule(schedule, may_see)
         return schedule
 
     def get_fieldsets(self, request: HttpRequest, obj: Schedule | None = None) -> Any:

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_leasequeue import Concurrency, Dedup, every, task, testing
-from django_leasequeue.admin import job_actions, job_search
+from django_leasequeue.admin import job_actions, job_periods
 from django_leasequeue.concurrency import check_format, filled_in
 from django_leasequeue.conf.settings import SETTINGS, Rule, WrongSetting
 from django_leasequeue.dedup import FLAGS
@@ -196,15 +196,15 @@ def test_a_key_that_passes_the_check_can_be_filled_in(parts):
 @seeded
 @given(
     st.datetimes(datetime(1970, 1, 1), datetime(9998, 1, 1)),  # noqa: DTZ001
-    st.sampled_from(list(job_search.UNITS)),
+    st.sampled_from(list(job_periods.UNITS)),
     NUMERIC_TEXT,
 )
 def test_a_period_has_exactly_one_spelling(instant, unit, junk):
-    period = job_search.of(instant, unit)
-    assert job_search.Period.parse(str(period)) == period
+    period = job_periods.of(instant, unit)
+    assert job_periods.Period.parse(str(period)) == period
     assert period.start <= instant < period.end
     try:
-        other = job_search.Period.parse(f"{period}{junk}")
+        other = job_periods.Period.parse(f"{period}{junk}")
     except ValueError:
         return
     assert str(other) == f"{period}{junk}"
