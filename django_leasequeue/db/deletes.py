@@ -19,6 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from django.db import Error, IntegrityError, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import (
     BooleanField,
     Case,
@@ -95,7 +96,7 @@ def remove(
     )
 
 
-def _is_soon_over(error: BaseException, connection: Any) -> bool:
+def _is_soon_over(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
     return is_transient(error, connection) and not is_lock_wait(error, connection)
 
 

@@ -20,6 +20,7 @@ from django.db import (
     models,
     transaction,
 )
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Model
 
 from django_leasequeue import clock
@@ -77,7 +78,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def is_transient(error: BaseException, connection: Any) -> bool:
+def is_transient(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
     """Whether the statement was definitely rolled back and may simply be run again."""
     if connection.vendor == "mysql":
         return _mysql_number(error) in _MYSQL_PASSING
@@ -88,7 +89,7 @@ def is_transient(error: BaseException, connection: Any) -> bool:
     )
 
 
-def may_run_again(error: BaseException, connection: Any) -> bool:
+def may_run_again(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
     """Whether nothing is left of the statement, and it may get through in a moment."""
     if connection.vendor == "mysql" and _mysql_number(error) == _MYSQL_NOT_READY:
         return True
@@ -139,12 +140,12 @@ def retry_if(
             pause = min(pause * 2, 0.5)
 
 
-def in_transaction(connection: Any) -> bool:
+def in_transaction(connection: BaseDatabaseWrapper) -> bool:
     """Whether the caller has a transaction open: by atomic(), or with autocommit turned off."""
     return connection.in_atomic_block or not connection.get_autocommit()
 
 
-def is_lock_wait(error: BaseException, connection: Any) -> bool:
+def is_lock_wait(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
     """Whether a statement gave up waiting for a lock; the transaction it was in goes on."""
     if connection.vendor == "mysql":
         return _mysql_number(error) in _MYSQL_LOCK_WAIT
@@ -153,7 +154,7 @@ def is_lock_wait(error: BaseException, connection: Any) -> bool:
     return False
 
 
-def is_connection_lost(error: BaseException, connection: Any) -> bool:
+def is_connection_lost(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
     """Whether the connection is gone, so that it is unknown what became of the statement."""
     if connection.vendor == "mysql":
         return isinstance(error, InterfaceError) or _mysql_number(error) in _MYSQL_LOST
@@ -171,7 +172,7 @@ def is_connection_lost(error: BaseException, connection: Any) -> bool:
     return False
 
 
-def is_unwritable(error: BaseException, connection: Any) -> bool:
+def is_unwritable(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
     """Whether the server takes no writes now, whatever they are: read-only, or full."""
     if connection.vendor == "mysql":
         return _mysql_number(error) in _MYSQL_UNWRITABLE
@@ -234,7 +235,7 @@ def is_sequence_behind(error: BaseException, model: type[models.Model]) -> bool:
     return name is not None and name == f"{model._meta.db_table}_pkey"
 
 
-def is_unmigrated(error: BaseException, connection: Any) -> bool:
+def is_unmigrated(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
     """Whether a table or a column is missing that the statement names."""
     if connection.vendor == "mysql":
         return _mysql_number(error) in _MYSQL_UNMIGRATED
@@ -303,13 +304,13 @@ def try_to_connect(using: str) -> None:
         open_driver(connection).close()
 
 
-def _server(connection: Any) -> tuple[Any, ...]:
+def _server(connection: BaseDatabaseWrapper) -> tuple[Any, ...]:
     params = connection.get_connection_params()
     names = _FILE if connection.vendor == "sqlite" else _SERVER
     return connection.vendor, *(str(params.get(name)) for name in names)
 
 
-def _is_lost(error: Error, connection: Any) -> bool:
+def _is_lost(error: Error, connection: BaseDatabaseWrapper) -> bool:
     if not is_connection_lost(error, connection):
         return False
     if _sqlstate(error) or connection.vendor != "postgresql":

@@ -41,7 +41,7 @@ class ValueByKey(Func):
     def as_sql(
         self, compiler: SQLCompiler, connection: BaseDatabaseWrapper, *_: Any, **__: Any
     ) -> tuple[str, Any]:
-        key, _ = compiler.compile(self.source_expressions[0])
+        key, _ = compiler.compile(self.get_source_expressions()[0])
         cases = " ".join(f"WHEN {int(pk)} THEN %s" for pk in self._values)
         prepare = self.output_field.get_db_prep_value
         values = [prepare(value, connection) for value in self._values.values()]

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.core.exceptions import EmptyResultSet
 from django.db import DatabaseError, Error, models, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Case, Model, Q, QuerySet, Value, When
 from django.db.models.expressions import RawSQL
 from django.db.models.lookups import Exact, Lookup
@@ -218,7 +219,7 @@ class _Keys(Lookup):
     def __init__(self, ids: Iterable[int]) -> None:
         super().__init__(models.F("pk"), tuple(map(int, ids)))
 
-    def as_sql(self, compiler: Any, connection: Any) -> Any:
+    def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
         if not self.rhs:
             raise EmptyResultSet
         key, found = self.process_lhs(compiler, connection)
@@ -241,7 +242,7 @@ def without_index(condition: Q, *, using: str) -> Any:
     return Exact(Case(When(condition, then=Value(1)), default=Value(0)), 1)
 
 
-def reads_are_fresh(connection: Any) -> bool:
+def reads_are_fresh(connection: BaseDatabaseWrapper) -> bool:
     """Whether each statement sees the newest committed rows.
 
     False inside a transaction that reads from one snapshot. On SQLite that is any, but one
@@ -258,7 +259,7 @@ def reads_are_fresh(connection: Any) -> bool:
         return cursor.fetchone()[0].upper().replace("-", " ") == "READ COMMITTED"
 
 
-def locking_read_is_fresh(connection: Any) -> bool:
+def locking_read_is_fresh(connection: BaseDatabaseWrapper) -> bool:
     """Whether a locking read sees the newest committed rows even inside a snapshot (InnoDB).
 
     A MariaDB with innodb_snapshot_isolation refuses it instead, by an error that says so.

@@ -3,6 +3,8 @@
 from typing import Any
 
 from django.db import models
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
 
 def exact_collation(connection: Any) -> str | None:
@@ -21,7 +23,9 @@ class Exactly(models.Func):
     arity = 1
     template = "%(expressions)s"
 
-    def as_mysql(self, compiler: Any, connection: Any, **context: Any) -> Any:
+    def as_mysql(
+        self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any
+    ) -> Any:
         return self.as_sql(
             compiler, connection, template="CAST(%(expressions)s AS BINARY)", **context
         )
@@ -73,7 +77,11 @@ class PartialIndex(models.Index):
         return self.deconstruct() == other.deconstruct()
 
 
-def add_partial_index(schema_editor: Any, model: Any, index: models.Index) -> None:
+def add_partial_index(
+    schema_editor: Any,
+    model: type[models.Model],
+    index: models.Index,
+) -> None:
     """Make an index where the database has partial ones; on PostgreSQL while writes go on."""
     # A build that was interrupted leaves an invalid index behind.
     drop_partial_index(schema_editor, index)
@@ -83,7 +91,9 @@ def add_partial_index(schema_editor: Any, model: Any, index: models.Index) -> No
         schema_editor.add_index(model, index)
 
 
-def drop_partial_index(schema_editor: Any, index: models.Index) -> None:
+def drop_partial_index(
+    schema_editor: BaseDatabaseSchemaEditor, index: models.Index
+) -> None:
     """Undo add_partial_index()."""
     if schema_editor.connection.features.supports_partial_indexes:
         how = "CONCURRENTLY " if _is_concurrent(schema_editor.connection) else ""
@@ -91,7 +101,7 @@ def drop_partial_index(schema_editor: Any, index: models.Index) -> None:
         schema_editor.execute(f"DROP INDEX {how}IF EXISTS {name}")
 
 
-def _is_concurrent(connection: Any) -> bool:
+def _is_concurrent(connection: BaseDatabaseWrapper) -> bool:
     return connection.vendor == "postgresql" and not connection.in_atomic_block
 
 
@@ -131,7 +141,9 @@ class PartialUnique(models.UniqueConstraint):
             return NotImplemented
         return super().__eq__(other) and self.where == other.where
 
-    def _made_for(self, schema_editor: Any) -> models.UniqueConstraint:
+    def _made_for(
+        self, schema_editor: BaseDatabaseSchemaEditor
+    ) -> models.UniqueConstraint:
         has_partial = schema_editor.connection.features.supports_partial_indexes
         condition = models.Q(**self.where) if has_partial else None
         return models.UniqueConstraint(
@@ -146,18 +158,18 @@ class PartialUnique(models.UniqueConstraint):
 SETTINGS = {"fillfactor": 50}
 
 
-def storage_statements(connection: Any, table: str) -> list[str]:
+def storage_statements(connection: BaseDatabaseWrapper, table: str) -> list[str]:
     """Return the SQL that sets how PostgreSQL stores the job table; nothing elsewhere."""
     words = ", ".join(f"{name} = {value}" for name, value in SETTINGS.items())
     return _altered(connection, table, f"SET ({words})")
 
 
-def usual_storage_statements(connection: Any, table: str) -> list[str]:
+def usual_storage_statements(connection: BaseDatabaseWrapper, table: str) -> list[str]:
     """Return the SQL that undoes storage_statements()."""
     return _altered(connection, table, f"RESET ({', '.join(SETTINGS)})")
 
 
-def _altered(connection: Any, table: str, change: str) -> list[str]:
+def _altered(connection: BaseDatabaseWrapper, table: str, change: str) -> list[str]:
     if connection.vendor != "postgresql":
         return []
     return [f"ALTER TABLE {connection.ops.quote_name(table)} {change}"]

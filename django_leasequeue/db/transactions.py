@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from django.conf import settings
 from django.db import Error, connections, models, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Model, QuerySet
 
 from django_leasequeue.db.errors import in_transaction
@@ -91,7 +92,7 @@ def _beginning_read_committed(driver: Any) -> Iterator[Callable[[], None]]:
         restore()
 
 
-def is_read_committed(connection: Any) -> bool:
+def is_read_committed(connection: BaseDatabaseWrapper) -> bool:
     """Whether the project has the connection read the newest committed rows.
 
     Judged by its settings, so that it costs no statement. On PostgreSQL that takes the
@@ -163,7 +164,7 @@ _POSTGRES_OPEN = {1, 2, 3}
 _MYSQL_IN_PROGRESS = 1568
 
 
-def open_transaction(connection: Any) -> bool:
+def open_transaction(connection: BaseDatabaseWrapper) -> bool:
     """Whether the server has a transaction open on this connection, an aborted one included.
 
     By whatever means it was begun, such as a raw BEGIN. Costs a statement where
@@ -179,7 +180,7 @@ def open_transaction(connection: Any) -> bool:
     return _open_on_mysql(connection)
 
 
-def _open_on_mysql(connection: Any) -> bool:
+def _open_on_mysql(connection: BaseDatabaseWrapper) -> bool:
     # Without a scope, this sets the level of the next transaction, which an open one forbids.
     name = isolation_variable(connection)
     try:
@@ -192,7 +193,7 @@ def _open_on_mysql(connection: Any) -> bool:
     return False
 
 
-def tells_open_transaction(connection: Any) -> bool:
+def tells_open_transaction(connection: BaseDatabaseWrapper) -> bool:
     """Whether the driver knows of an open transaction without asking the server."""
     return connection.vendor != "mysql"
 
@@ -270,7 +271,9 @@ class BoundedNow(DatabaseNow):
         self.seconds = seconds
         super().__init__()
 
-    def as_postgresql(self, compiler: Any, connection: Any, **options: Any) -> Any:
+    def as_postgresql(
+        self, compiler: Any, connection: BaseDatabaseWrapper, **options: Any
+    ) -> Any:
         now, params = super().as_postgresql(compiler, connection, **options)
         bound = _set_timeout(self.seconds)
         return f"(CASE WHEN {bound} IS NOT NULL THEN {now} END)", params

@@ -3,6 +3,7 @@
 from unittest import mock
 
 import pytest
+from django import forms
 from django.contrib import admin
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME, ActionForm
 from django.contrib.admin.models import CHANGE, LogEntry
@@ -10,6 +11,7 @@ from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.utils import flatten_fieldsets, quote, unquote
 from django.contrib.admin.views.main import ALL_VAR, PAGE_VAR, SEARCH_VAR, ChangeList
 from django.contrib.auth.models import User
+from django.core.paginator import EmptyPage, Paginator
 
 from django_leasequeue.models import Queue
 
@@ -63,7 +65,25 @@ def test_change_list_calls_its_hooks_and_sets_its_attributes(get):
 
     # The list of queues replaces get_results(), so it has to set the same attributes.
     replaced = admin.site.get_model_admin(Queue).get_changelist_instance(get())
-    assert vars(changes).keys() <= vars(replaced).keys()
+    original = model_admin.get_changelist_instance(get())
+    assert vars(original).keys() <= vars(replaced).keys()
+
+
+def test_forms_and_paginators_call_their_hooks():
+    class UpperField(forms.CharField):
+        def prepare_value(self, value):
+            return value.upper()
+
+    class NameForm(forms.Form):
+        name = UpperField(initial="mail")
+
+    form = NameForm(prefix="queue")
+    assert form["name"].value() == "MAIL"
+    assert form["name"].html_name == form.add_prefix("name") == "queue-name"
+    paginator = Paginator("abc", 2)
+    assert paginator.validate_number("2") == 2
+    with pytest.raises(EmptyPage):
+        paginator.validate_number(3)
 
 
 def test_model_admin_calls_its_hooks(get):
@@ -87,6 +107,7 @@ def test_model_admin_calls_its_hooks(get):
     entries = LogEntry.objects.filter(object_id=queue.pk, action_flag=CHANGE)
     assert {entry.change_message for entry in entries} == {"first", "second"}
 
+    assert admin.site.is_registered(Queue) and not admin.site.is_registered(LogEntry)
     assert model_admin.action_form is ActionForm
     assert f'name="{ACTION_CHECKBOX_NAME}"' in model_admin.action_checkbox(queue)
     assert flatten_fieldsets([(None, {"fields": ["a", ("b", "c")]})]) == ["a", "b", "c"]

@@ -184,6 +184,7 @@ def test_connection_describes_its_database():
     assert features.has_select_for_update == (vendor != "sqlite")
     assert features.has_select_for_update_skip_locked == (vendor != "sqlite")
     assert features.supports_partial_indexes == (vendor != "mysql")
+    assert features.supports_update_conflicts_with_target == (vendor != "mysql")
     assert features.can_return_columns_from_insert == (name != "MySQL")
     assert features.can_return_rows_from_bulk_insert == (name != "MySQL")
 

@@ -178,12 +178,13 @@ def test_other_fields_of_a_task_result_are_rejected(names):
 
 @with_django_tasks
 def test_task_is_named_and_serialized_as_by_django():
-    from django.tasks import task
+    from django.tasks import task, task_backends
     from django.utils.json import normalize_json
 
     from django_leasequeue.backend.task import LeaseTask
 
     assert task(find_commands).module_path == "django.core.management.find_commands"
+    assert task(find_commands).get_backend() is task_backends["default"]
     assert normalize_json({"key": (b"text", 1)}) == {"key": ["text", 1]}
     # The task of a stored job is built without the constructor, from these and the defaults.
     provided = {

@@ -7,7 +7,8 @@ from django.apps import apps
 from django.db import connection, models, router
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations.recorder import MigrationRecorder
-from django.db.models import OuterRef, Subquery
+from django.db.models import F, OuterRef, Subquery
+from django.db.models.lookups import Exact, IsNull
 from django.db.models.signals import pre_delete
 
 from django_leasequeue import db
@@ -117,13 +118,19 @@ def test_select_format_is_applied_outside_subqueries():
         )
 
 
+def test_lookups_serve_as_filters():
+    Queue.objects.bulk_create([Queue(name="a"), Queue(name="b")])
+    assert Queue.objects.get(Exact(F("name"), "b")).name == "b"
+    assert Queue.objects.filter(IsNull(F("name"), False)).count() == 2
+
+
 def test_model_options_describe_fields_and_relations():
     options, job = Dependency._meta, Dependency._meta.get_field("job")
     assert list(options.concrete_fields) == [
         field for field in options.get_fields() if field.concrete
     ]
     assert job in [relation.field for relation in Job._meta.related_objects]
-    assert options.apps is apps
+    assert options.apps is apps and options.concrete_model is Dependency
     assert job.column == job.attname == "job_id"
     assert Dependency(job_id=7).serializable_value("job") == 7
     field = models.CharField(max_length=5, default=lambda: "new", db_collation="exact")

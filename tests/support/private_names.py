@@ -85,7 +85,8 @@ NAMES_BY_TEST = {
         """display_name get_database_version mysql_is_mariadb mysql_version is_in_memory_db
         timezone_name quote_name table_names get_table_description has_select_for_update
         has_select_for_update_skip_locked supports_partial_indexes
-        can_return_columns_from_insert can_return_rows_from_bulk_insert""",
+        can_return_columns_from_insert can_return_rows_from_bulk_insert
+        supports_update_conflicts_with_target""",
     ),
     "test_fileno_is_the_socket_of_the_driver": at(ANYWHERE, "driver.fileno"),
     # PostgreSQL
@@ -124,10 +125,12 @@ NAMES_BY_TEST = {
         **at(QUERYSETS, "query.subquery"),
         **at("fields.py", "select_format"),
     },
+    "test_lookups_serve_as_filters": at(ANYWHERE, "lookups.Exact lookups.IsNull"),
     "test_model_options_describe_fields_and_relations": at(
         ANYWHERE,
         """concrete_fields related_objects _meta.apps field.column attname has_default
-        get_default db_parameters allow_migrate_model serializable_value unique_error_message""",
+        get_default db_parameters allow_migrate_model serializable_value unique_error_message
+        concrete_model""",
     ),
     "test_schema_editor_asks_indexes_and_constraints_for_their_sql": at(
         "db/", "create_sql constraint_sql remove_sql"
@@ -149,7 +152,7 @@ NAMES_BY_TEST = {
         **at(FRAMEWORK, "SimpleLazyObject"),
     },
     "test_sync_to_async_uses_the_executor_of_its_context": {
-        **at(FRAMEWORK, "context_to_thread_executor"),
+        **at(FRAMEWORK, "SyncToAsync context_to_thread_executor"),
         **at("worker/run/connection_threads.py", "ThreadSensitiveContext"),
     },
     "test_app_registry_reports_the_stages_of_setup": at(
@@ -171,7 +174,7 @@ NAMES_BY_TEST = {
         **at("private_api/task_results.py", "_return_value"),
     },
     "test_task_is_named_and_serialized_as_by_django": at(
-        "backend/", "module_path normalize_json"
+        "backend/", "module_path get_backend normalize_json"
     ),
     # The admin
     "test_change_list_calls_its_hooks_and_sets_its_attributes": at(
@@ -180,10 +183,13 @@ NAMES_BY_TEST = {
         root_queryset filter_params page_num result_list result_count full_result_count
         multi_page can_show_all ALL_VAR PAGE_VAR SEARCH_VAR IncorrectLookupParameters""",
     ),
+    "test_forms_and_paginators_call_their_hooks": at(
+        ADMIN, "prepare_value add_prefix validate_number"
+    ),
     "test_model_admin_calls_its_hooks": at(
         ADMIN,
         """get_object render_change_form response_post_save_add get_model_perms log_change
-        log_actions ActionForm ACTION_CHECKBOX_NAME flatten_fieldsets utils.quote""",
+        log_actions is_registered ActionForm ACTION_CHECKBOX_NAME flatten_fieldsets utils.quote""",
     ),
 }
 
