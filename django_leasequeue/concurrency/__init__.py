@@ -14,10 +14,13 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from hashlib import blake2b
 from string import Formatter
-from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, TypeVar, cast
 
 from django_leasequeue.clock import Duration, seconds
 from django_leasequeue.validation import LARGEST, check_text, check_whole
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
 
 LONGEST_KEY = 255
 # Concurrency keys, and rates, of one task, dispatch or queue. A claim locks a row for each.
@@ -266,7 +269,7 @@ def read_limits(stored: object) -> list[Limit]:
 
 
 class HasConcurrencyKeys(Protocol):
-    """A Job, a ClaimedJob or a named row, as far as concurrency_keys() reads it."""
+    """A ClaimedJob or a named row, as far as concurrency_keys() reads it."""
 
     @property
     def concurrency_key(self) -> str | None: ...
@@ -275,20 +278,20 @@ class HasConcurrencyKeys(Protocol):
 
 
 class HasLimits(HasConcurrencyKeys, Protocol):
-    """A Job or a named row with the columns of limit_columns()."""
+    """A named row with the columns of limit_columns()."""
 
     @property
     def concurrency_limit(self) -> int | None: ...
 
 
-def limits_of(job: HasLimits) -> list[Limit]:
+def limits_of(job: Job | HasLimits) -> list[Limit]:
     """Return all limits of a job, or of a row with the columns of limit_columns()."""
     if job.limits is None and job.concurrency_key is not None:
         return [Limit(job.concurrency_key, job.concurrency_limit or 1)]
     return read_limits(job.limits)
 
 
-def concurrency_keys(job: HasConcurrencyKeys) -> list[str]:
+def concurrency_keys(job: Job | HasConcurrencyKeys) -> list[str]:
     """Return the keys of which a job has a slot while it runs."""
     if job.limits is None:
         return [] if job.concurrency_key is None else [job.concurrency_key]

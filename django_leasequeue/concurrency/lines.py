@@ -366,7 +366,7 @@ class Lines:
         self, priority: int, run_at: float | datetime | str, pk: int
     ) -> tuple[int, int, int]:
         """Return a job's order in a line. `run_at`: as db.SortableTime reads it."""
-        if isinstance(run_at, float):
+        if isinstance(run_at, int | float):
             return claim_sort_key(priority, round(run_at * SECOND), pk)
         connection = transaction.get_connection(self._rows.db)
         return claim_sort_key(priority, to_micros(db.read_time(run_at, connection)), pk)

@@ -2,6 +2,9 @@
 
 Other packages import from here and ask by meaning ("may this statement run again?"), so that they
 hardly ever name a vendor, and never an error number.
+
+Connections are annotated as BaseDatabaseWrapper. Its stubs lack what a single backend adds, such as
+`mysql_is_mariadb`, so the lines that use such an attribute have a `type: ignore`.
 """
 
 from django_leasequeue.db.base import QUEUES, WORKER_IDS

@@ -183,12 +183,12 @@ def is_unwritable(error: BaseException, connection: BaseDatabaseWrapper) -> bool
     )
 
 
-def is_refusal(error: BaseException, connection: Any) -> bool:
+def is_refusal(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
     """Whether a server that answers refuses the statement, perhaps on account of one row.
 
     So do a trigger or a constraint of the project's, and a damaged page.
     """
-    if not isinstance(error.__cause__, connection.Database.Error):
+    if not isinstance(error.__cause__, connection.Database.Error):  # type: ignore[attr-defined]
         return False  # Django's own
     state = _sqlstate(error) or ""
     if state.startswith(_POSTGRES_GENERAL) or _mysql_number(error) in _MYSQL_GENERAL:

@@ -397,7 +397,9 @@ def told_ids(cursor: CursorWrapper, count: int) -> list[int]:
 # --- Inserts that depend on another row, and the ids that rows get
 
 
-def insert_from(rows: QuerySet[Model], source: Any, new: dict[str, Any]) -> int:
+def insert_from(
+    rows: QuerySet[Model], source: QuerySet[Model], new: dict[str, Any]
+) -> int:
     """Insert a row for each row of `source`, which is locked for it; return how many.
 
     One statement, for an insert that depends on another row. `source`: a queryset of another

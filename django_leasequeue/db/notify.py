@@ -11,6 +11,7 @@ from itertools import pairwise
 from typing import Any
 
 from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_leasequeue import clock
 from django_leasequeue.db.prepared import is_own_session
@@ -155,7 +156,7 @@ FOR EACH ROW WHEN (
 """
 
 
-def notify_statements(connection: Any, table: str) -> list[str]:
+def notify_statements(connection: BaseDatabaseWrapper, table: str) -> list[str]:
     """Return the SQL that makes the job table notify; nothing where there is no NOTIFY."""
     if connection.vendor != "postgresql":
         return []
@@ -163,7 +164,7 @@ def notify_statements(connection: Any, table: str) -> list[str]:
     return [_FUNCTION, *triggers.split(";")]
 
 
-def no_notify_statements(connection: Any, table: str) -> list[str]:
+def no_notify_statements(connection: BaseDatabaseWrapper, table: str) -> list[str]:
     """Return the SQL that undoes notify_statements()."""
     if connection.vendor != "postgresql":
         return []
@@ -192,7 +193,7 @@ def driver_can_listen() -> bool:
     return uses_psycopg3()
 
 
-def can_listen(connection: Any) -> bool:
+def can_listen(connection: BaseDatabaseWrapper) -> bool:
     """Whether a `Listener` on this connection's database makes sense."""
     if connection.vendor != "postgresql" or not driver_can_listen():
         return False

@@ -10,6 +10,8 @@ import weakref
 from functools import partial
 from typing import Any
 
+from django.db.backends.base.base import BaseDatabaseWrapper
+
 from django_leasequeue.db.prepared import is_own_session
 from django_leasequeue.db.transactions import isolation_variable
 from django_leasequeue.private_api.connections import (
@@ -39,7 +41,7 @@ _DRIVER_OPTIONS = (
 
 
 def session_reset(
-    connection: Any, driver: Any, params: dict[str, Any]
+    connection: BaseDatabaseWrapper, driver: Any, params: dict[str, Any]
 ) -> "SessionReset | None":
     """Return the reset of a driver's connection; None if it must be closed instead.
 
@@ -50,7 +52,7 @@ def session_reset(
         return None
     if connection.vendor == "postgresql":
         return _PostgreSQLReset(connection, driver)
-    if connection.vendor == "sqlite" and not connection.is_in_memory_db():
+    if connection.vendor == "sqlite" and not connection.is_in_memory_db():  # type: ignore[attr-defined]
         return _SQLiteReset(connection, driver)
     if connection.vendor == "mysql" and _can_change_user(driver, params):
         return _MySQLReset(connection, driver, params)
@@ -60,7 +62,7 @@ def session_reset(
 class SessionReset:
     """Resets the session of one driver's connection, any number of times."""
 
-    def __init__(self, connection: Any, driver: Any) -> None:
+    def __init__(self, connection: BaseDatabaseWrapper, driver: Any) -> None:
         self.connection, self.driver = connection, driver
         self._options = {
             name: getattr(driver, name)
@@ -109,7 +111,7 @@ _is_direct: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
 
 
 class _PostgreSQLReset(SessionReset):
-    def __init__(self, connection: Any, driver: Any) -> None:
+    def __init__(self, connection: BaseDatabaseWrapper, driver: Any) -> None:
         super().__init__(connection, driver)
         self._isolation_level = get_isolation_level(connection)
         self._pool = get_configured_pool(connection)
@@ -189,7 +191,9 @@ def _can_change_user(driver: Any, params: dict[str, Any]) -> bool:
 class _MySQLReset(SessionReset):
     """Logs in again on the open connection: no statement resets a session."""
 
-    def __init__(self, connection: Any, driver: Any, params: dict[str, Any]) -> None:
+    def __init__(
+        self, connection: BaseDatabaseWrapper, driver: Any, params: dict[str, Any]
+    ) -> None:
         super().__init__(connection, driver)
         self._params = params
         self._is_checked = False
@@ -208,7 +212,7 @@ class _MySQLReset(SessionReset):
             self.driver.change_user(
                 params["user"], params.get("password", ""), params["database"]
             )
-        except self.connection.Database.Error as error:
+        except self.connection.Database.Error as error:  # type: ignore[attr-defined]
             if error.args[0] not in _CONNECTION_LOST:
                 _accepts_change_user.setdefault(alias, False)
             raise
@@ -232,7 +236,7 @@ class _MySQLReset(SessionReset):
                 while cursor.nextset():
                     pass
             cursor.execute(sql)
-        connection.init_connection_state = self._init_connection_state
+        connection.init_connection_state = self._init_connection_state  # type: ignore[method-assign]
 
     def _init_connection_state(self) -> None:
         """Run Django's setup without its round trip for the level that resume() has set."""
@@ -262,7 +266,7 @@ _WRITES = {sqlite3.SQLITE_DELETE, sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE}
 class _SQLiteReset(SessionReset):
     """Keeps a connection only while it has done no more than read and write rows."""
 
-    def __init__(self, connection: Any, driver: Any) -> None:
+    def __init__(self, connection: BaseDatabaseWrapper, driver: Any) -> None:
         super().__init__(connection, driver)
         self._is_changed = self._is_set_up = False
         # The driver holds the only reference, so the weak one shows if the authorizer is replaced.

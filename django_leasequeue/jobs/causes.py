@@ -155,7 +155,8 @@ class JobView:
 def read_view(rows: QuerySet[Job], identity: dict[str, Any]) -> JobView | None:
     """Read the job's row, without its wide columns; None if it is not there."""
     jobs = rows.filter(**identity).defer(*_WIDE).annotate(now=NOW).order_by()
-    return next((JobView(job, job.now, rows) for job in jobs), None)
+    # pyright doesn't know annotations.
+    return next((JobView(job, job.now, rows) for job in jobs), None)  # pyright: ignore[reportAttributeAccessIssue]
 
 
 # Causes of a job that has ended

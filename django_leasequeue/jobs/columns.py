@@ -30,6 +30,7 @@ class JobColumns(TypedDict, total=False):
     last_token: Combinable
 
     run_at: datetime | Combinable
+    unblocked_at: Combinable
     started_at: Combinable
     finished_at: Combinable | None
     cancel_requested_at: Combinable | None

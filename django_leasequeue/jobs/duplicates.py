@@ -342,7 +342,7 @@ def _show(holder: Job, columns: dict[str, Any]) -> None:
     for name, value in columns.items():
         if hasattr(value, "resolve_expression"):
             # It is read from the database when it is first used.
-            holder.__dict__.pop(name, None)
+            vars(holder).pop(name, None)
         else:
             setattr(holder, name, value)
 

@@ -25,7 +25,7 @@ from django_leasequeue.tasks.job_spec import PreparedJob
 from django_leasequeue.tasks.series import Series
 
 if TYPE_CHECKING:
-    from django_leasequeue.models import Job
+    from django_leasequeue.models import GroupWait, Job
 
 # Rows and bytes of arguments for one INSERT. 4 MiB is a quarter of the smallest default
 # max_allowed_packet in use (MariaDB's 16 MiB), and escaping at most doubles a text.
@@ -288,7 +288,7 @@ def store_group_waits(
     ]
     waiting = [(pk, group) for pk, group in groups if group is not None]
     if waiting:
-        model = rows.model._meta.get_field("group_wait").related_model
+        model: type[GroupWait] = db.get_sibling_model(rows.model, "GroupWait")
         model._base_manager.using(rows.db).bulk_create(
             [model(job_id=pk, group=group) for pk, group in waiting], batch_size=_WAITS
         )

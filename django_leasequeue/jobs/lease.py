@@ -314,7 +314,7 @@ def _force_some(
             changes = release_columns(group[0], death=None, why=BY_HAND)
             some = {row.pk for row in group}
             db.with_ids(rows, some, status=Status.RUNNING).update(**changes)
-            ended = changes["status"] == Status.CANCELLED
+            ended = changes.get("status") == Status.CANCELLED
             (cancelled if ended else released).update(some)
     keys = Counter(key for row in meant for key in concurrency_keys(row))
     slots.freed_on_commit(rows, keys)

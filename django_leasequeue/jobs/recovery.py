@@ -51,7 +51,7 @@ def _recover(rows: QuerySet[Job], lost: QuerySet[Job]) -> Counter[str]:
         changes = release_columns(row, how, solo=bool(row.suspect))
         same = db.with_ids(rows, [row.pk], processing_token=row.processing_token)
         if same.update(**changes):
-            is_cancelled = changes["status"] is Status.CANCELLED
+            is_cancelled = changes.get("status") is Status.CANCELLED
             change = "cancelled" if is_cancelled else "recovered"
             log_changes(rows.db, **{change: [row.pk]})
     return freed

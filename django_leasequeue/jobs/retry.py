@@ -290,7 +290,8 @@ def _run_now(selection: Selection, rows: QuerySet[Job], ids: list[int]) -> RunNo
         made_due = {pk for pk, _ in found}
         if made_due:
             event = events.event_by_user(events.MADE_DUE, found[0][-1])
-            _delayed(rows, made_due).update(run_at=db.DatabaseNow(), **event)
+            columns: JobColumns = {"run_at": db.DatabaseNow(), **event}
+            _delayed(rows, made_due).update(**columns)
     others = set(ids) - made_due
     statuses = dict(rows.filter(pk__in=others).values_list("pk", "status"))
     pending = {pk for pk, status in statuses.items() if status == Status.PENDING}

@@ -76,21 +76,22 @@ class PendingRequests(NamedTuple):
 
 def columns_of(job: ClaimedJob, outcome: Outcome, asked: PendingRequests) -> JobColumns:
     """Return the columns to write for this outcome, given what was asked meanwhile."""
-    columns = _by_outcome(job, outcome)
+    columns: JobColumns = _by_outcome(job, outcome)
     # A dispatch that asked for another run comes first: its work must not be lost. A cancel
     # that the task did not check for still ends the job as cancelled, unless it has succeeded.
     if asked.rerun:
         # Of the outcome only errors and events are kept. The columns of the new round come first,
         # since MySQL would otherwise read next arguments that are emptied already.
         of_outcome, columns = columns, new_round()
-        for name in ("errors", "events"):
-            if name in of_outcome:
-                columns[name] = of_outcome[name]
+        if "errors" in of_outcome:
+            columns["errors"] = of_outcome["errors"]
+        if "events" in of_outcome:
+            columns["events"] = of_outcome["events"]
         columns["status"] = Status.PENDING
     elif asked.cancel and not isinstance(outcome, Succeeded):
         columns = {**columns, **cancelled()}
         columns.pop("run_at", None)
-    elif asked.superseded_by is not None and columns["status"] is Status.PENDING:
+    elif asked.superseded_by is not None and columns.get("status") is Status.PENDING:
         columns = _as_superseded(columns, asked.superseded_by, job.database_time())
         columns.pop("run_at", None)
     # In this order: MySQL reads the token before it is emptied.
@@ -236,7 +237,8 @@ def release_columns(
     elif row.cancel_requested_at is not None:
         changes = cancelled()
     elif row.superseded_by is not None:
-        changes, superseded_by = {}, row.superseded_by
+        changes = {}
+        superseded_by = row.superseded_by
     else:
         changes = {"status": Status.PENDING}
         if death is not None:

@@ -219,12 +219,13 @@ def _settle_locked(
         held = _lock(rows, [job for job, _ in finished], token_only)
         for columns, jobs in _grouped(finished, held):
             removable = [job for job in jobs if removing and held[job].may_go]
-            going = removed_at_once(rows, removable, columns["status"])
+            status = columns["status"]  # pyright: ignore[reportTypedDictNotRequiredAccess]
+            going = removed_at_once(rows, removable, status)
             _remove(rows, going, columns, token_only)
             gone = set(going)
             stay = [job for job in jobs if job not in gone]
             _write(rows, columns, stay, token_only)
-            is_cancelled = columns["status"] is Status.CANCELLED
+            is_cancelled = columns.get("status") is Status.CANCELLED
             done = SettleResult(Verdict.WRITTEN, cancelled=is_cancelled)
             verdicts.update((job, done) for job in jobs)
     missed = [(job, outcome) for job, outcome in finished if job not in verdicts]
@@ -288,7 +289,7 @@ def _grouped(
     for (_, asked, has_progress, _), group in groups.items():
         job, outcome = group[0]
         columns = columns_of(job, outcome, asked)
-        if columns["status"] is Status.SUCCEEDED:
+        if columns.get("status") is Status.SUCCEEDED:
             columns["result"] = results_of(group)
         if has_progress and not asked.rerun:  # a rerun starts without progress
             columns["progress"] = progress_of(group)
@@ -329,7 +330,7 @@ def _remove(
     if not jobs:
         return
     for job in jobs:
-        job.removal_sent = columns["status"]
+        job.removal_sent = columns.get("status")
     own = _lasting(rows, jobs, token_only)
     kept = len(jobs) - db.delete(db.without_dependencies(own))
     if kept and own.update(**columns) != kept:

@@ -229,7 +229,7 @@ def _awaits_retry(job: Job, error_at: str) -> bool:
         return False
     last = job.errors[-1]
     if "times" in last:  # such an error uses up no attempt
-        return last.get("round", job.round) == job.round
+        return bool(last.get("round", job.round) == job.round)
     return job.attempts > 0 and "death" not in last
 
 

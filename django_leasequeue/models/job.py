@@ -385,7 +385,7 @@ class Job(models.Model):
         self,
         using: str | None = None,
         fields: Iterable[str] | None = None,
-        from_queryset: "models.QuerySet[Job] | None" = None,
+        from_queryset: Any = None,
     ) -> None:
         """Reload the instance, by default from the database that jobs are written to.
 

@@ -23,6 +23,7 @@ from django_leasequeue import clock, db
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import action_log, events, row_updates
 from django_leasequeue.jobs.actions import batches
+from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.workflows import dependencies, removed_members
 from django_leasequeue.workflows.dependencies import FOLLOWERS, REMOVED, UNFINISHED
@@ -325,9 +326,12 @@ def _end_waits(
     guard = {"status": Status.PENDING, "blocked": Blocked.AWAITS_JOBS}
     if ready:
         event = events.event(events.UNBLOCKED, locked[0][-1])
-        db.with_ids(rows, ready, **guard).update(
-            blocked=row_updates.unblocked(), unblocked_at=db.DatabaseNow(), **event
-        )
+        changes: JobColumns = {
+            "blocked": row_updates.unblocked(),
+            "unblocked_at": db.DatabaseNow(),
+            **event,
+        }
+        db.with_ids(rows, ready, **guard).update(**changes)
     if facts:
         event = events.events_by_user(events.CANCELLED, locked[0][-1], facts)
         db.with_ids(rows, facts, **guard).update(**row_updates.cancelled() | event)
