@@ -231,7 +231,7 @@ class _Keys(Lookup):
         return f"{key} IN ({listed})", list(found)
 
 
-def without_index(condition: Q, *, using: str) -> Any:
+def without_index(condition: Q, *, using: str) -> Q | Exact:
     """Return the condition in a form that no index serves, so that the rest finds the rows.
 
     For databases whose choice of an index can't be relied on: SQLite has usually counted

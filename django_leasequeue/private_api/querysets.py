@@ -123,7 +123,7 @@ def build_instances(
         state = values["_state"] = ModelState()
         state.adding, state.db = False, using
         instance = model.__new__(model)
-        instance.__dict__ = values
+        instance.__dict__ = values  # pyright: ignore[reportAttributeAccessIssue]
         instances.append(instance)
     return instances
 
