@@ -27,7 +27,8 @@ from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.liveness import Paused, Watched, current_runs
 from django_leasequeue.worker.log import log_about, loggable, logger, redactor
 from django_leasequeue.worker.run import transaction_renewal
-from django_leasequeue.worker.run.connections import ForkBarrier, JobConnections
+from django_leasequeue.worker.run.connections import JobConnections
+from django_leasequeue.worker.run.forks import ForkBarrier
 from django_leasequeue.worker.run.middleware import MiddlewareStack, around
 from django_leasequeue.worker.run.outcome_rules import (
     error_entry,

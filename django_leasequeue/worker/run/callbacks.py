@@ -40,11 +40,8 @@ from django_leasequeue.worker.log import (
     word_for,
 )
 from django_leasequeue.worker.run.connection_threads import QueueThreads
-from django_leasequeue.worker.run.connections import (
-    ForkBarrier,
-    JobConnections,
-    close_all,
-)
+from django_leasequeue.worker.run.connections import JobConnections, close_all
+from django_leasequeue.worker.run.forks import ForkBarrier
 from django_leasequeue.worker.supervisor.killed_runs import read_killed
 
 # So many runs whose callbacks are not over keep the process from claiming more jobs, or

@@ -3,14 +3,10 @@
 A transaction that the task left open is rolled back, however it was begun. Then each connection
 that the job used is closed, or reset and kept for the next job: see sessions.py. A job that uses
 no connection costs no statement.
-
-A process that a task forks shares no connection with the worker, and is no second worker.
 """
 
 import contextlib
-import os
 import threading
-import weakref
 from collections.abc import Callable, Sequence
 from queue import Empty, SimpleQueue
 from typing import Any, Self, TypeVar
@@ -24,14 +20,17 @@ from django_leasequeue.db import transactions
 from django_leasequeue.private_api.connections import has_had_errors
 from django_leasequeue.private_api.postgresql import get_pools_by_alias
 from django_leasequeue.private_api.transactions import (
-    clear_transaction_state,
     get_atomic_depth,
     roll_back_to_depth,
 )
-from django_leasequeue.worker import threads
-from django_leasequeue.worker.liveness import Paused, ProjectCode
+from django_leasequeue.worker.liveness import Paused
 from django_leasequeue.worker.log import logger
-from django_leasequeue.worker.run import connection_pools, sessions, transaction_renewal
+from django_leasequeue.worker.run import (
+    connection_pools,
+    forks,
+    sessions,
+    transaction_renewal,
+)
 
 _Item = TypeVar("_Item")
 # Seconds after which a thread asks Django for its connections again.
@@ -183,7 +182,7 @@ def _of_this_thread() -> Sequence[Any]:
 
 def _opened(connection: Any, **_: Any) -> None:
     """Take note of a new connection: the receiver of connection_created."""
-    _known.add(connection)
+    forks.track(connection)
     transaction_renewal.watch(connection)
     if connection_pools.is_pooled(connection, connection.connection):
         connection_pools.used.add(connection.connection)
@@ -250,7 +249,7 @@ def _is_manual(connection: Any) -> bool:
 def _roll_back(connection: Any) -> None:
     """Roll back and close: the job may have changed other things of the session, too."""
     driver = connection.connection
-    forget(connection)
+    sessions.forget(connection)
     connection.connection = driver
     with contextlib.suppress(Exception):
         connection.rollback()
@@ -287,7 +286,7 @@ def _or_drop(connection: Any, step: Callable[[Any], Any]) -> Any:
 def _drop(connection: Any) -> None:
     """Close a connection that may be broken, without a statement."""
     driver = connection.connection
-    forget(connection)
+    sessions.forget(connection)
     with contextlib.suppress(Exception):
         if connection_pools.is_pooled(connection, driver):
             connection_pools.discard_pooled(connection, driver)
@@ -295,16 +294,6 @@ def _drop(connection: Any) -> None:
             driver.close()
 
 
-# --- Processes that a task forks
-#
-# A forked process inherits the sockets of every thread. One query or one close there, even
-# the one that Python makes at its end, breaks the connection for its owner: on MySQL a single
-# `os.fork()` that ends by `sys.exit()` cuts off every thread of the worker [tried].
-
-_known: weakref.WeakSet[Any] = weakref.WeakSet()
-# Kept for ever in a forked process: a driver's connection that is garbage-collected takes leave
-# of the server, which ends the worker's own.
-_inherited: list[Any] = []
 _guarding = False
 
 
@@ -318,58 +307,6 @@ def guard() -> None:
         # Only now, so that it is called after the project's own receivers.
         connection_created.connect(_opened)
         connection_pools.check_pools(sessions.is_doubtful)
-        if hasattr(os, "register_at_fork"):  # Windows forks nothing
-            os.register_at_fork(after_in_child=_give_up_connections)
+        forks.register_handler()
         # Last, for other threads; that two of them may come here does no harm.
         _guarding = True
-
-
-class ForkBarrier(ProjectCode):
-    """A block for code of the project's, at whose end a process that was forked in it ends.
-
-    It must not go on as a second worker with the first one's jobs.
-    """
-
-    __slots__ = ("_process",)
-
-    def __enter__(self) -> None:
-        self._process = os.getpid()
-        ProjectCode.__enter__(self)
-
-    def __exit__(
-        self, kind: object, error: BaseException | None, trace: object
-    ) -> None:
-        if os.getpid() == self._process:
-            ProjectCode.__exit__(self, kind, error, trace)
-            return
-        # The exit status is what Python would give for the exception, if any.
-        status: Any = 0 if error is None else 1
-        if isinstance(error, SystemExit):
-            status = 0 if error.code is None else error.code
-        threads.exit_now(status if isinstance(status, int) else 1)
-
-
-def _give_up_connections() -> None:
-    # Pools lead to the worker's sockets, and their threads are not here: new ones are opened.
-    by_alias = get_pools_by_alias()
-    _inherited.append(dict(by_alias))
-    by_alias.clear()
-    nowhere = os.open(os.devnull, os.O_RDWR)
-    for connection in list(_known):
-        driver = sessions.driver_of(connection)
-        if driver is None:
-            continue
-        _inherited.append(driver)
-        # SQLite has no socket, and a closed connection has none any more.
-        with contextlib.suppress(Exception):
-            # What the driver still sends goes to /dev/null.
-            os.dup2(nowhere, driver.fileno(), inheritable=False)
-        forget(connection)
-    os.close(nowhere)
-
-
-def forget(connection: Any) -> None:
-    """Reset Django's wrapper to a connection that was never opened; the server is not told."""
-    sessions.of(connection).forget()
-    connection.connection = None
-    clear_transaction_state(connection)

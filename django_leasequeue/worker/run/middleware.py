@@ -22,7 +22,8 @@ from django_leasequeue.conf import conf
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.log import log_about, loggable, logger
-from django_leasequeue.worker.run.connections import ForkBarrier, JobConnections
+from django_leasequeue.worker.run.connections import JobConnections
+from django_leasequeue.worker.run.forks import ForkBarrier
 
 
 @lru_cache(maxsize=1)

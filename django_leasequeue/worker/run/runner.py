@@ -28,7 +28,8 @@ from django_leasequeue.worker.run.connection_threads import (
     ConnectionThreads,
     CoroutineConnections,
 )
-from django_leasequeue.worker.run.connections import ForkBarrier, JobConnections
+from django_leasequeue.worker.run.connections import JobConnections
+from django_leasequeue.worker.run.forks import ForkBarrier
 from django_leasequeue.worker.run.middleware import MiddlewareStack, around
 from django_leasequeue.worker.run.outcome_rules import (
     failure,

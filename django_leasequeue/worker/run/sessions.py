@@ -29,6 +29,7 @@ from django_leasequeue.private_api.connections import (
     get_execute_wrappers,
     set_driver_factory,
 )
+from django_leasequeue.private_api.transactions import clear_transaction_state
 from django_leasequeue.worker.run import connection_pools
 
 # A connection unused for so many seconds is closed, or, if there is a job or CONN_MAX_AGE keeps it,
@@ -291,3 +292,10 @@ class _Attributes:
             # These cache facts about the server, some of which cost a statement.
             if not isinstance(getattr(type(connection), name, None), cached_property):
                 del values[name]
+
+
+def forget(connection: Any) -> None:
+    """Reset Django's wrapper to a connection that was never opened; the server is not told."""
+    of(connection).forget()
+    connection.connection = None
+    clear_transaction_state(connection)
