@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from django.conf import settings
 
-from django_leasequeue.worker import database
+from django_leasequeue.worker import statement_timeout
 from tests.support import token_guard
 from tests.support.helpers import announcement as open_announcement
 from tests.support.helpers import new_connection
@@ -81,7 +81,7 @@ def pytest_unconfigure():
 def no_limits_left():
     """Lift the limits that parts of a worker leave on the session of the test's thread."""
     yield
-    database.lift_time_limit("default")
+    statement_timeout.lift_time_limit("default")
 
 
 @pytest.fixture

@@ -46,7 +46,7 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import Answers, TaskOptions
 from django_leasequeue.tasks.serialization import dump
 from django_leasequeue.user_code import here
-from django_leasequeue.worker.log import add_task_frame
+from django_leasequeue.worker.error_redaction import add_task_frame
 
 if TYPE_CHECKING:
     from django_leasequeue.managers import JobQuerySet

@@ -20,10 +20,11 @@ from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.schedules import firing
 from django_leasequeue.schedules.declarations import DECLARE_EVERY, Declared, Declarer
 from django_leasequeue.tasks.errors import message_of
-from django_leasequeue.worker.database import DatabaseRetry, TimeLimit
+from django_leasequeue.worker.database import DatabaseRetry
 from django_leasequeue.worker.liveness import ProjectCode
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.run.connection_threads import keep_clients
+from django_leasequeue.worker.statement_timeout import TimeLimit
 from django_leasequeue.worker.threads import BackgroundThread
 
 # Seconds between two looks: while there are schedules, and while there are none.

@@ -20,7 +20,7 @@ from django_leasequeue.jobs.lease_guard import check_claim
 from django_leasequeue.outcomes import Outcome
 from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.options import TaskOptions
-from django_leasequeue.worker.log import redactor
+from django_leasequeue.worker.error_redaction import redactor
 from django_leasequeue.worker.run import transaction_renewal
 from django_leasequeue.worker.run.steps import Steps
 from django_leasequeue.worker.run.timeout import NO_TIME_LIMIT, RunTimeLimit

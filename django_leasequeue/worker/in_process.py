@@ -35,25 +35,26 @@ from django_leasequeue.worker.child import watchdog
 from django_leasequeue.worker.child.claimer import Claims
 from django_leasequeue.worker.child.loop import Loop
 from django_leasequeue.worker.child.runs import HeldRuns
-from django_leasequeue.worker.database import IN_TRANSACTION, TimeLimit
+from django_leasequeue.worker.database import IN_TRANSACTION
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.liveness import all_watched
 from django_leasequeue.worker.log import RELEASED, logger
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.run import middleware
-from django_leasequeue.worker.supervisor.heartbeat import Heartbeat, worker_name
-from django_leasequeue.worker.supervisor.lease_keeper import LeaseKeeper
-from django_leasequeue.worker.supervisor.lease_table import LeaseTable
-from django_leasequeue.worker.threads import (
+from django_leasequeue.worker.sleeping import Wakeup
+from django_leasequeue.worker.statement_timeout import TimeLimit
+from django_leasequeue.worker.stopping import (
     GIVING_BACK,
     GRACE,
     Level,
     Stop,
-    Wakeup,
     handled,
     stopper,
     what_follows,
 )
+from django_leasequeue.worker.supervisor.heartbeat import Heartbeat, worker_name
+from django_leasequeue.worker.supervisor.lease_keeper import LeaseKeeper
+from django_leasequeue.worker.supervisor.lease_table import LeaseTable
 
 # Seconds after which a signal is handled that did not end the wait for the loop.
 _LOOK_EVERY = 0.5

@@ -10,8 +10,8 @@ from django.db import connection, transaction
 
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
-from django_leasequeue.worker import database
-from django_leasequeue.worker.database import TimeLimit
+from django_leasequeue.worker import statement_timeout
+from django_leasequeue.worker.statement_timeout import TimeLimit
 from tests import tasks
 from tests.models import Effect
 from tests.support.databases import private_server
@@ -152,7 +152,7 @@ def test_101_settings_that_say_nothing_of_the_pooler(pooler):
         for _ in range(2 * SESSIONS):
             with TimeLimit("default"):
                 assert not Job.objects.exists()
-            database.lift_time_limit("default")
+            statement_timeout.lift_time_limit("default")
         assert limits_of_all_sessions() == [("0",) * len(LIMITS)] * SESSIONS
 
 

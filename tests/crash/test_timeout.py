@@ -10,9 +10,9 @@ from django.db import connection
 from django_leasequeue import clock
 from django_leasequeue.states import Status
 from django_leasequeue.worker.drain import DrainProgress
+from django_leasequeue.worker.stopping import Level
 from django_leasequeue.worker.supervisor import killed_runs
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
-from django_leasequeue.worker.threads import Level
 from tests import tasks
 from tests.support.helpers import DEADLINE, eventually, in_thread, worker_environment
 from tests.support.job_rows import row

@@ -17,7 +17,7 @@ from django_leasequeue.signals import job_settled
 from django_leasequeue.states import Status
 from django_leasequeue.worker import threads
 from django_leasequeue.worker.run import atomic, callbacks
-from django_leasequeue.worker.threads import Level
+from django_leasequeue.worker.stopping import Level
 from tests.support.executor import Working
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually

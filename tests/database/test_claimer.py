@@ -11,7 +11,7 @@ from django_leasequeue.states import Status
 from django_leasequeue.worker.child import claimer as claimer_module
 from django_leasequeue.worker.child.claimer import Claimer
 from django_leasequeue.worker.database import DatabaseReach
-from django_leasequeue.worker.threads import Wakeup
+from django_leasequeue.worker.sleeping import Wakeup
 from tests.support.factories import JobFactory
 from tests.support.helpers import failing
 from tests.support.job_rows import row, statements, unwritable

@@ -9,10 +9,10 @@ from django.db import connection, connections
 from django_leasequeue import clock
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
-from django_leasequeue.worker import database
+from django_leasequeue.worker import statement_timeout
 from django_leasequeue.worker.child.claimer import Claimer
 from django_leasequeue.worker.database import DatabaseReach
-from django_leasequeue.worker.threads import Wakeup
+from django_leasequeue.worker.sleeping import Wakeup
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually
@@ -117,7 +117,7 @@ def test_a_token_is_kept_until_the_server_has_ended_the_statement(
     claimer.claim(4)
     [token] = leases.kept
     claimer.claim(4)
-    bound = database.longest_statement()
+    bound = statement_timeout.longest_statement()
     assert 0 < claimer.claim(4).due_in <= bound
     assert token in leases.kept
     now[0] += bound

@@ -19,7 +19,7 @@ from django_leasequeue.states import Status
 from django_leasequeue.worker import options
 from django_leasequeue.worker.child import claimer, executor
 from django_leasequeue.worker.run import atomic, runner
-from django_leasequeue.worker.threads import Level
+from django_leasequeue.worker.stopping import Level
 from tests import tasks
 from tests.models import Effect
 from tests.support.executor import Working

@@ -19,7 +19,8 @@ from django_leasequeue.outcomes import Released, Snoozed
 from django_leasequeue.testing import moving_clock, run_jobs
 from django_leasequeue.worker import in_process
 from django_leasequeue.worker.child.claimer import Claimer
-from django_leasequeue.worker.database import DatabaseReach, lift_time_limit
+from django_leasequeue.worker.database import DatabaseReach
+from django_leasequeue.worker.statement_timeout import lift_time_limit
 from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
 from tests.support.executor import Working
 from tests.support.factories import JobFactory

@@ -11,9 +11,9 @@ from django_leasequeue.models import Worker
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
+from django_leasequeue.worker.stopping import Level
 from django_leasequeue.worker.supervisor.heartbeat import BEAT_EVERY, Heartbeat
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
-from django_leasequeue.worker.threads import Level
 from tests import tasks
 from tests.support.helpers import eventually, in_thread, worker_environment
 from tests.support.workers import options

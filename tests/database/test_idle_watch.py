@@ -11,7 +11,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.db import notify
 from django_leasequeue.worker.child import idle
 from django_leasequeue.worker.child.idle import WatchChanges
-from django_leasequeue.worker.threads import Wakeup
+from django_leasequeue.worker.sleeping import Wakeup
 from tests.support.helpers import DEADLINE, eventually, in_thread
 from tests.support.workers import options
 from tests.tasks import add

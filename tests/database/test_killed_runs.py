@@ -11,8 +11,8 @@ from django_leasequeue.outcomes import Cancelled, Failed, RetryLater
 from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
+from django_leasequeue.worker.stopping import Level
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
-from django_leasequeue.worker.threads import Level
 from tests.support.executor import Working
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually

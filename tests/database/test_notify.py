@@ -15,8 +15,8 @@ from django_leasequeue.operations import ForgetWorkers, NotifyWorkers
 from django_leasequeue.outcomes import RetryLater, Succeeded
 from django_leasequeue.worker.child import idle
 from django_leasequeue.worker.child.idle import Listener, State
-from django_leasequeue.worker.database import TimeLimit
-from django_leasequeue.worker.threads import Wakeup
+from django_leasequeue.worker.sleeping import Wakeup
+from django_leasequeue.worker.statement_timeout import TimeLimit
 from tests.support.helpers import DEADLINE, eventually, in_thread, new_connection
 from tests.support.job_rows import claim
 from tests.support.notify_listeners import holders

@@ -11,11 +11,12 @@ from django.db import connection, connections
 from django_leasequeue import db
 from django_leasequeue.db import session_reset
 from django_leasequeue.models import Job
-from django_leasequeue.worker import database
-from django_leasequeue.worker.database import DatabaseReach, TimeLimit
+from django_leasequeue.worker import statement_timeout
+from django_leasequeue.worker.database import DatabaseReach
 from django_leasequeue.worker.run import connections as connections_module
 from django_leasequeue.worker.run import sessions
 from django_leasequeue.worker.run.connections import JobConnections, keep_connections
+from django_leasequeue.worker.statement_timeout import TimeLimit
 from tests import tasks
 from tests.support.helpers import together
 
@@ -73,7 +74,7 @@ def test_a_worker_s_own_connection_takes_no_slot(pooled):
             assert cursor.fetchone() != ("0",)
         # The only slot is free meanwhile.
         assert alone(count) == 0
-        database.lift_time_limit("default")
+        statement_timeout.lift_time_limit("default")
         with mine.cursor() as cursor:
             cursor.execute("SHOW lock_timeout")
             assert cursor.fetchone() == ("0",)

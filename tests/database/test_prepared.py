@@ -9,7 +9,7 @@ from django.db import NotSupportedError, connection, connections
 from django_leasequeue import db
 from django_leasequeue.db import prepared
 from django_leasequeue.models import Job
-from django_leasequeue.worker.database import TimeLimit
+from django_leasequeue.worker.statement_timeout import TimeLimit
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread
 from tests.support.job_rows import claim, connected_with, prepend_statement

@@ -13,7 +13,7 @@ from django_leasequeue.models import Duty, Job, Tally
 from django_leasequeue.worker.child.pruner import DutyLease, Pruner
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
-from django_leasequeue.worker.threads import Level
+from django_leasequeue.worker.stopping import Level
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, in_thread, together
 from tests.support.job_rows import row

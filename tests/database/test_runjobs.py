@@ -31,8 +31,8 @@ from django_leasequeue.worker import database, in_process
 from django_leasequeue.worker.child import pruner
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
+from django_leasequeue.worker.stopping import Level
 from django_leasequeue.worker.supervisor import child_process, lease_table
-from django_leasequeue.worker.threads import Level
 from tests import tasks
 from tests.models import Effect
 from tests.support.databases.scratch_database import scratch_database

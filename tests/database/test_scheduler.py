@@ -12,10 +12,10 @@ from django_leasequeue.models import Job, Schedule
 from django_leasequeue.schedules import firing, scheduler
 from django_leasequeue.schedules.scheduler import Scheduler
 from django_leasequeue.tasks import registry
-from django_leasequeue.worker import database, liveness
+from django_leasequeue.worker import liveness, statement_timeout
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
-from django_leasequeue.worker.threads import Level
+from django_leasequeue.worker.stopping import Level
 from tests.support.helpers import eventually, in_thread, new_connection, together
 from tests.support.job_rows import connection_lost, statements, temporary_task
 from tests.support.scheduling import HALF, LONG, STEP, a_schedule, nth, tick, ticks
@@ -33,7 +33,7 @@ def nothing_declared(monkeypatch):
 @pytest.fixture
 def ticker():
     yield Scheduler("default")
-    database.lift_time_limit("default")
+    statement_timeout.lift_time_limit("default")
 
 
 def test_it_sleeps_until_the_next_tick(ticker):
@@ -181,7 +181,7 @@ def test_each_schedule_has_the_time_of_a_verb_for_itself(ticker, monkeypatch):
     seen = []
 
     def note(**_):
-        seen.append(database._calls.get(id(ticker._bounded)))
+        seen.append(statement_timeout._calls.get(id(ticker._bounded)))
 
     signals.before_schedule.connect(note)
     try:

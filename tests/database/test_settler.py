@@ -21,7 +21,7 @@ from django_leasequeue.worker import database
 from django_leasequeue.worker.child import settler
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.child.settler import Settler
-from django_leasequeue.worker.database import TimeLimit
+from django_leasequeue.worker.statement_timeout import TimeLimit
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, failing, paused
 from tests.support.job_rows import claim, connection_lost, deadlock, row, unwritable

@@ -19,15 +19,15 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.states import Status
-from django_leasequeue.worker import threads
+from django_leasequeue.worker import stopping
 from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
 from django_leasequeue.worker.messages import Stall
+from django_leasequeue.worker.stopping import Level
 from django_leasequeue.worker.supervisor import child_pool, lease_table, supervisor
 from django_leasequeue.worker.supervisor.child_process import ChildProcess
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
-from django_leasequeue.worker.threads import Level
 from tests import tasks
 from tests.support.helpers import eventually, in_thread, worker_environment
 from tests.support.job_rows import row
@@ -248,8 +248,8 @@ def test_a_stop_is_over_before_kubernetes_kills_whether_the_database_answers_or_
 ):
     """It does so 30 seconds after its SIGTERM, if nothing else is set."""
     with override_settings(LEASEQUEUE={}):
-        until_killed = conf.shutdown_timeout + threads.GRACE
-    assert until_killed + threads.GIVING_BACK < 30
+        until_killed = conf.shutdown_timeout + stopping.GRACE
+    assert until_killed + stopping.GIVING_BACK < 30
     worker, waits = Supervisor(options(), DrainProgress()), []
     worker._wakeup.close()  # it never runs
     monkeypatch.setattr(worker._keeper, "close", waits.append)

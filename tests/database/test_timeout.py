@@ -16,11 +16,11 @@ from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
 from django_leasequeue.worker.run import atomic, runner
 from django_leasequeue.worker.run.timeout import Deadlines, RunTimeLimit
+from django_leasequeue.worker.stopping import Level
 from django_leasequeue.worker.supervisor import killed_runs
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
 from django_leasequeue.worker.supervisor.lease_table import Holding, Term
 from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
-from django_leasequeue.worker.threads import Level
 from tests.models import Effect
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, eventually, in_thread

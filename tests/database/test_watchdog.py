@@ -22,7 +22,7 @@ from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcess
 from django_leasequeue.worker.run import atomic, runner, step_store
 from django_leasequeue.worker.run.connections import JobConnections
-from django_leasequeue.worker.threads import Level
+from django_leasequeue.worker.stopping import Level
 from tests import tasks
 from tests.support.executor import Working
 from tests.support.factories import JobFactory

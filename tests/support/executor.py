@@ -5,7 +5,7 @@ from functools import partial
 from django_leasequeue.worker.child.executor import Executor
 from django_leasequeue.worker.child.runs import HeldRuns
 from django_leasequeue.worker.database import DatabaseReach
-from django_leasequeue.worker.threads import Stop
+from django_leasequeue.worker.stopping import Stop
 from tests.support.helpers import eventually
 from tests.support.job_rows import claim
 from tests.support.workers import options

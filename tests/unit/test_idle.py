@@ -4,7 +4,7 @@ from unittest import mock
 
 from django_leasequeue import clock
 from django_leasequeue.worker.child import idle
-from django_leasequeue.worker.threads import Wakeup
+from django_leasequeue.worker.sleeping import Wakeup
 
 
 def test_a_listener_that_begins_to_wait_looks_at_once_and_again(monkeypatch):

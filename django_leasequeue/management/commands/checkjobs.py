@@ -22,8 +22,8 @@ from django_leasequeue.management.terminal import Screen, as_json, told
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import Health, Limits, health
 from django_leasequeue.tasks import registry
-from django_leasequeue.worker.database import TimeLimit, lift_time_limit
 from django_leasequeue.worker.log import plural
+from django_leasequeue.worker.statement_timeout import TimeLimit, lift_time_limit
 
 
 class Command(StrictCommand):

@@ -17,7 +17,7 @@ from django_leasequeue.management.terminal import database_errors_told
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring.run_counts import sum_reports
 from django_leasequeue.tasks import registry
-from django_leasequeue.worker.threads import Stop, handled, stopper
+from django_leasequeue.worker.stopping import Stop, handled, stopper
 
 
 class Command(StrictCommand):

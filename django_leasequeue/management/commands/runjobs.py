@@ -38,12 +38,7 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.user_code import StoppedBySignal
 from django_leasequeue.worker import log, output, threads
 from django_leasequeue.worker.child.runs import TooManyThreads
-from django_leasequeue.worker.database import (
-    IN_TRANSACTION,
-    TimeLimit,
-    lift_time_limit,
-    missing_migrations,
-)
+from django_leasequeue.worker.database import IN_TRANSACTION, missing_migrations
 from django_leasequeue.worker.drain import (
     DrainProgress,
     describe_remaining,
@@ -53,7 +48,9 @@ from django_leasequeue.worker.drain import (
 from django_leasequeue.worker.log import logger, safe
 from django_leasequeue.worker.options import WorkerOptions, WrongOption
 from django_leasequeue.worker.run.connections import close_idle
-from django_leasequeue.worker.threads import handled, untraced
+from django_leasequeue.worker.statement_timeout import TimeLimit, lift_time_limit
+from django_leasequeue.worker.stopping import handled
+from django_leasequeue.worker.threads import untraced
 
 if TYPE_CHECKING:
     from django_leasequeue.worker.in_process import InProcess

@@ -21,12 +21,11 @@ from django_leasequeue.worker.database import (
     DatabaseReach,
     DatabaseRetry,
     EssentialRetry,
-    TimeLimit,
-    longest_statement,
 )
 from django_leasequeue.worker.messages import SupervisorLink
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.threads import Wakeup
+from django_leasequeue.worker.sleeping import Wakeup
+from django_leasequeue.worker.statement_timeout import TimeLimit, longest_statement
 
 # Seconds between two looks for leases that have ended: no job waits urgently for those, and
 # the look is one more statement, of which an idle worker is to send about two a second.

@@ -5,8 +5,9 @@ from math import inf
 
 from django_leasequeue import clock
 from django_leasequeue.models import Job
-from django_leasequeue.worker.database import DatabaseRetry, TimeLimit
+from django_leasequeue.worker.database import DatabaseRetry
 from django_leasequeue.worker.log import logger, plural
+from django_leasequeue.worker.statement_timeout import TimeLimit
 from django_leasequeue.workflows.groups import GroupState
 
 # Seconds between two looks if no job has ended here: for what other workers have ended.

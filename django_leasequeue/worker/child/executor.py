@@ -51,7 +51,8 @@ from django_leasequeue.worker.run.callbacks import CallbackThreads, warn_not_cal
 from django_leasequeue.worker.run.outcome_rules import failure, let_go
 from django_leasequeue.worker.run.progress_writer import ProgressWriter
 from django_leasequeue.worker.run.step_store import StepStore
-from django_leasequeue.worker.threads import Stop, untraced
+from django_leasequeue.worker.stopping import Stop
+from django_leasequeue.worker.threads import untraced
 
 # Seconds that threads have to close their connections.
 _CLOSING = 5.0

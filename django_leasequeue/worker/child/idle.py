@@ -15,10 +15,12 @@ from django.db import connections
 from django_leasequeue import clock, db
 from django_leasequeue.conf import conf
 from django_leasequeue.models import Job
-from django_leasequeue.worker.database import DatabaseRetry, TimeLimit
+from django_leasequeue.worker.database import DatabaseRetry
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.threads import SelfPipe, Wakeup, call_untraced
+from django_leasequeue.worker.sleeping import SelfPipe, Wakeup
+from django_leasequeue.worker.statement_timeout import TimeLimit
+from django_leasequeue.worker.threads import call_untraced
 
 # Seconds between two looks of a loop that is woken, of which up to a fifth is taken off: for
 # jobs that come without a notification, such as by a long transaction that began before the

@@ -22,14 +22,17 @@ from django_leasequeue.worker.child.executor import Executor
 from django_leasequeue.worker.child.idle import idle_sleep
 from django_leasequeue.worker.child.pruner import Pruner
 from django_leasequeue.worker.child.runs import HeldRuns
-from django_leasequeue.worker.database import DatabaseReach, lift_time_limit
+from django_leasequeue.worker.database import DatabaseReach
 from django_leasequeue.worker.liveness import Watched
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.messages import SupervisorLink
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.run.callbacks import send_about_worker
 from django_leasequeue.worker.run.connections import close_idle
-from django_leasequeue.worker.threads import Level, Pace, Stop, Wakeup, untraced
+from django_leasequeue.worker.sleeping import Pace, Wakeup
+from django_leasequeue.worker.statement_timeout import lift_time_limit
+from django_leasequeue.worker.stopping import Level, Stop
+from django_leasequeue.worker.threads import untraced
 
 # Seconds between looks at leases that end and at jobs that do not start.
 _LOOK_EVERY = 0.5

@@ -8,7 +8,8 @@ from django.db import connections
 from django_leasequeue.monitoring import run_counts
 from django_leasequeue.outcomes import NAMES
 from django_leasequeue.worker.child.runs import Run
-from django_leasequeue.worker.database import DatabaseRetry, TimeLimit
+from django_leasequeue.worker.database import DatabaseRetry
+from django_leasequeue.worker.statement_timeout import TimeLimit
 from django_leasequeue.worker.threads import BackgroundThread
 
 # Seconds between two reports: Prometheus' usual scrape interval.

@@ -21,10 +21,11 @@ from django_leasequeue.jobs.settle import SettleResult, Verdict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Outcome, RetryLater, Succeeded
 from django_leasequeue.worker.child.runs import Run
-from django_leasequeue.worker.database import EssentialRetry, TimeLimit
+from django_leasequeue.worker.database import EssentialRetry
 from django_leasequeue.worker.liveness import Paused, Watched
 from django_leasequeue.worker.log import log_not_stored, log_refused
 from django_leasequeue.worker.run import callbacks
+from django_leasequeue.worker.statement_timeout import TimeLimit
 from django_leasequeue.worker.threads import essential_thread
 
 # SQLite allows 32,766 parameters a statement, and a group holds its row locks for as long

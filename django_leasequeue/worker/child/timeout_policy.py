@@ -24,7 +24,7 @@ from django_leasequeue.worker.run.timeout import (
     Deadlines,
     RunTimeLimit,
 )
-from django_leasequeue.worker.threads import Stop
+from django_leasequeue.worker.stopping import Stop
 
 # Seconds after the deadline from which a run counts as stuck, and its kill is postponed.
 _STUCK_AFTER = 2.0

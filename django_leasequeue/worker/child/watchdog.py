@@ -23,10 +23,10 @@ from django_leasequeue.conf import conf
 from django_leasequeue.private_api.connections import calls_execute_wrappers
 from django_leasequeue.worker import liveness
 from django_leasequeue.worker.child.runs import HeldRuns, Run
-from django_leasequeue.worker.database import longest_statement
 from django_leasequeue.worker.liveness import Watched
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.messages import JobKey, Stall, WatchdogFile
+from django_leasequeue.worker.statement_timeout import longest_statement
 from django_leasequeue.worker.threads import BackgroundThread
 
 # Seconds by which a tick may be late and still count. Any later, and the other threads may have

@@ -24,8 +24,9 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Outcome, Released, RetryLater, Succeeded
 from django_leasequeue.tasks.errors import message_of
 from django_leasequeue.worker.context import JobContext
+from django_leasequeue.worker.error_redaction import loggable, redactor
 from django_leasequeue.worker.liveness import Paused, Watched, current_runs
-from django_leasequeue.worker.log import log_about, loggable, logger, redactor
+from django_leasequeue.worker.log import log_about, logger
 from django_leasequeue.worker.run import transaction_renewal
 from django_leasequeue.worker.run.connections import JobConnections
 from django_leasequeue.worker.run.forks import ForkBarrier

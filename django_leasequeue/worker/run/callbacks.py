@@ -30,12 +30,12 @@ from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.options import Answers, TaskOptions
 from django_leasequeue.worker import output
 from django_leasequeue.worker.child.runs import KilledRun, Run
+from django_leasequeue.worker.error_redaction import loggable
 from django_leasequeue.worker.log import (
     LOST,
     log_about,
     log_lost,
     log_outcome,
-    loggable,
     logger,
     word_for,
 )

@@ -21,7 +21,8 @@ from django_leasequeue import hooks
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.log import log_about, loggable, logger
+from django_leasequeue.worker.error_redaction import loggable
+from django_leasequeue.worker.log import log_about, logger
 from django_leasequeue.worker.run.connections import JobConnections
 from django_leasequeue.worker.run.forks import ForkBarrier
 

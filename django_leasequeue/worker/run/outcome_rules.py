@@ -59,14 +59,8 @@ from django_leasequeue.tasks.errors import describe_error, forget_variables, mes
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.serialization import try_dump_result
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.log import (
-    add_task_frame,
-    log_about,
-    loggable,
-    logger,
-    plural,
-    redactor,
-)
+from django_leasequeue.worker.error_redaction import add_task_frame, loggable, redactor
+from django_leasequeue.worker.log import log_about, logger, plural
 
 # A deploy puts the new code everywhere within five minutes, or something else is wrong.
 UNKNOWN_TASK_DELAY = timedelta(seconds=30)

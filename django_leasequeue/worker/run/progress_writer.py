@@ -12,8 +12,8 @@ from django_leasequeue import clock, db
 from django_leasequeue.jobs.lease_guard import own_row
 from django_leasequeue.models import Job
 from django_leasequeue.worker.child.runs import Run
-from django_leasequeue.worker.database import TimeLimit
 from django_leasequeue.worker.log import logger
+from django_leasequeue.worker.statement_timeout import TimeLimit
 from django_leasequeue.worker.threads import essential_thread
 
 # Seconds between two rounds of writes.

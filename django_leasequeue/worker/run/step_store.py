@@ -12,9 +12,10 @@ from typing import Any
 
 from django.db import DataError, Error, IntegrityError, connections
 
-from django_leasequeue.worker.database import DatabaseRetry, TimeLimit
+from django_leasequeue.worker.database import DatabaseRetry
 from django_leasequeue.worker.liveness import Watched
 from django_leasequeue.worker.run.steps import StepQuestions, StoreUnavailable
+from django_leasequeue.worker.statement_timeout import TimeLimit
 from django_leasequeue.worker.threads import essential_thread
 
 

@@ -16,7 +16,7 @@ from django_leasequeue.worker.run.interrupts import (
     ThreadInterrupter,
 )
 from django_leasequeue.worker.run.statement_cancel import StatementCanceller
-from django_leasequeue.worker.threads import Wakeup
+from django_leasequeue.worker.sleeping import Wakeup
 
 # Seconds after the deadline in which a task can clean up undisturbed.
 GRACE = 5.0

@@ -15,8 +15,8 @@ from django.db import Error, models
 from django_leasequeue import clock, db
 from django_leasequeue.models import Worker
 from django_leasequeue.private_api.querysets import raw_delete
-from django_leasequeue.worker.database import TimeLimit, lift_time_limit
 from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.statement_timeout import TimeLimit, lift_time_limit
 
 # Seconds between two beats.
 BEAT_EVERY = 10.0

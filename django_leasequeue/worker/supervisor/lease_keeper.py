@@ -19,13 +19,15 @@ from django_leasequeue.jobs.claimed_job import LeaseTerms
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker.child.runs import KilledRun
-from django_leasequeue.worker.database import DatabaseRetry, TimeLimit
+from django_leasequeue.worker.database import DatabaseRetry
 from django_leasequeue.worker.log import logger
+from django_leasequeue.worker.sleeping import Wakeup
+from django_leasequeue.worker.statement_timeout import TimeLimit
 from django_leasequeue.worker.supervisor.heartbeat import Heartbeat
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun
 from django_leasequeue.worker.supervisor.lease_table import Holding, LeaseTable
 from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
-from django_leasequeue.worker.threads import Wakeup, essential_thread
+from django_leasequeue.worker.threads import essential_thread
 
 # The longest sleep, in seconds: sleeping stops with the machine's own clock, while leases
 # go on ending when it is suspended.

@@ -27,6 +27,16 @@ from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.log import RELEASED, logger, plural, word_for
 from django_leasequeue.worker.messages import Message, Stall
 from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.sleeping import SelfPipe
+from django_leasequeue.worker.stopping import (
+    GIVING_BACK,
+    GRACE,
+    Level,
+    Stop,
+    handled,
+    stopper,
+    what_follows,
+)
 from django_leasequeue.worker.supervisor.child_pool import (
     MAX_RETIRED_AFTER_TIMEOUTS,
     ChildPlace,
@@ -37,16 +47,6 @@ from django_leasequeue.worker.supervisor.heartbeat import Heartbeat
 from django_leasequeue.worker.supervisor.killed_runs import TimedRun
 from django_leasequeue.worker.supervisor.lease_keeper import LeaseKeeper
 from django_leasequeue.worker.supervisor.lease_table import LeaseTable
-from django_leasequeue.worker.threads import (
-    GIVING_BACK,
-    GRACE,
-    Level,
-    SelfPipe,
-    Stop,
-    handled,
-    stopper,
-    what_follows,
-)
 
 # Minimum seconds that a child has to end after it has said that it leaves. It holds no job by
 # then, so this only bounds its log handlers and exit handlers.

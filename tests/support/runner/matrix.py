@@ -124,7 +124,7 @@ PER_DATABASE = _files(
 ON_POSTGRES = _files(
     "database",
     "change",
-    "database_limits",
+    "statement_timeout",
     "refused_rows",
     "pool",
     "sessions",

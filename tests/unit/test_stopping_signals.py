@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from django_leasequeue.management.commands import runjobs
-from django_leasequeue.worker.threads import handled
+from django_leasequeue.worker.stopping import handled
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from django.db import DatabaseError, connection, connections, transaction
 
 from django_leasequeue.checks.databases import from_server
 from django_leasequeue.models import Job
-from django_leasequeue.worker import database
-from django_leasequeue.worker.database import TimeLimit
+from django_leasequeue.worker import statement_timeout
+from django_leasequeue.worker.statement_timeout import TimeLimit
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, in_thread
 from tests.support.job_rows import claim, statements
@@ -79,13 +79,13 @@ def test_a_statement_is_cut_off_where_sockets_are_not_files():
     """On Windows, os.dup() refuses a socket."""
     ours, servers = socket.socketpair()
     with ours, servers, mock.patch("os.dup", side_effect=OSError):
-        database._cut(SimpleNamespace(connection=ours))
+        statement_timeout._cut(SimpleNamespace(connection=ours))
         assert ours.recv(1, socket.MSG_DONTWAIT) == b""
 
 
 def test_in_a_callers_transaction_nothing_is_changed():
     with transaction.atomic(), TimeLimit("default"):
-        assert connections["default"] not in database._prepared
+        assert connections["default"] not in statement_timeout._prepared
 
 
 def test_w120_101_behind_a_pooler_nothing_is_set_on_the_session(monkeypatch):
@@ -128,8 +128,8 @@ def test_101_no_verb_of_a_worker_needs_a_session(settings):
 
 def test_a_watchdog_that_can_not_be_started_is_started_by_the_next_call(monkeypatch):
     """A machine that has no more threads for a moment leaves no call without an end."""
-    calls, started = dict(database._calls), []
-    monkeypatch.setattr(database, "_watching", False)
+    calls, started = dict(statement_timeout._calls), []
+    monkeypatch.setattr(statement_timeout, "_watching", False)
 
     def start(thread):
         started.append(thread.name)
@@ -141,4 +141,4 @@ def test_a_watchdog_that_can_not_be_started_is_started_by_the_next_call(monkeypa
         with expected, TimeLimit("default"):
             pass
     assert started == ["leasequeue-watchdog"] * 2
-    assert database._calls == calls
+    assert statement_timeout._calls == calls

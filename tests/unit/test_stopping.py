@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from django_leasequeue.worker.threads import (
+from django_leasequeue.worker.stopping import (
     STOPPING,
     Level,
     Stop,

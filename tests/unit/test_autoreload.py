@@ -7,8 +7,8 @@ from queue import SimpleQueue
 
 import pytest
 
-from django_leasequeue.worker.child import process
-from django_leasequeue.worker.child.process import Watcher
+from django_leasequeue.worker.child import autoreload
+from django_leasequeue.worker.child.autoreload import Watcher
 from django_leasequeue.worker.supervisor.child_process import ChildProcess
 from tests.support.helpers import DEADLINE, worker_environment
 from tests.support.workers import options
@@ -17,7 +17,7 @@ from tests.support.workers import options
 @pytest.fixture
 def changed(monkeypatch, tmp_path):
     """Return what a watcher tells first once code that fails is mended by `mend()`."""
-    monkeypatch.setattr(process, "_LOOK_EVERY", 0.01)
+    monkeypatch.setattr(autoreload, "_LOOK_EVERY", 0.01)
     monkeypatch.syspath_prepend(tmp_path)
 
     def watch(module, mend):

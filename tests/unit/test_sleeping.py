@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from django_leasequeue.worker.threads import Pace, Wakeup
+from django_leasequeue.worker.sleeping import Pace, Wakeup
 from tests.support.helpers import DEADLINE, in_thread
 
 
