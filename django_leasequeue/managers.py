@@ -37,7 +37,7 @@ from django_leasequeue.jobs import (
     why,
 )
 from django_leasequeue.jobs.action_log import log_changes
-from django_leasequeue.jobs.actions import batches
+from django_leasequeue.jobs.batching import batches
 from django_leasequeue.jobs.cancel import CancelResult, requested
 from django_leasequeue.jobs.change import ChangeKeywords, ChangeResult
 from django_leasequeue.jobs.claim import Claim

@@ -50,7 +50,7 @@ from django_leasequeue.admin.base import (
 from django_leasequeue.admin.change_form import ChangeForm
 from django_leasequeue.admin.job_search import LARGEST_ID
 from django_leasequeue.jobs import retry
-from django_leasequeue.jobs.actions import batches
+from django_leasequeue.jobs.batching import batches
 from django_leasequeue.models import Job
 from django_leasequeue.origins import dispatched_by
 from django_leasequeue.states import Status

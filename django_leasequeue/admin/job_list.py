@@ -18,9 +18,9 @@ from django.http import HttpRequest
 from django.utils import timezone
 from django.utils.translation import gettext as _
 
-from django_leasequeue.admin import base, job_filters, job_page, job_periods, job_search
+from django_leasequeue.admin import base, job_page, job_periods, job_range, job_search
 from django_leasequeue.admin.base import NarrowList, NewestPaginator
-from django_leasequeue.admin.job_filters import Range, SearchedRange, Wanted
+from django_leasequeue.admin.job_range import Range, SearchedRange, Wanted
 from django_leasequeue.jobs.obstacles import (
     State,
 )
@@ -115,7 +115,7 @@ class JobList(NarrowList):
         text, self.query = self.query, ""  # which is searched for below
         try:
             rows = super().get_queryset(request, exclude_parameters)
-        except job_filters.InvalidTime as error:
+        except job_range.InvalidTime as error:
             # Django redirects to the unfiltered list without saying why.
             self.model_admin.message_user(request, str(error), messages.ERROR)
             raise
@@ -149,7 +149,7 @@ class JobList(NarrowList):
         filters = len(wanted) - wanted.count(None)
         has_no_other = not (text.strip() or self.period)
         has_no_other = has_no_other and filters == len(self.get_filters_params())
-        self.reach = job_filters.reach(jobs, wanted, self.where, has_no_other)
+        self.reach = job_range.reach(jobs, wanted, self.where, has_no_other)
         if not text.strip():
             return self.reach.ids(rows, base.MOST)
         may_see = self.model_admin.has_see_arguments_permission(request)
@@ -281,7 +281,7 @@ class JobList(NarrowList):
     def ended_form(self) -> dict[str, Any]:
         """The values of the form for when jobs ended, and the parameters that it keeps."""
         times = {
-            key: job_filters.instant(self.params[key]).strftime("%Y-%m-%dT%H:%M")
+            key: job_range.instant(self.params[key]).strftime("%Y-%m-%dT%H:%M")
             for key in ENDED
             if key in self.params
         }

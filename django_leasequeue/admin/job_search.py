@@ -9,7 +9,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue import clock
 from django_leasequeue.admin import base
-from django_leasequeue.admin.job_filters import (
+from django_leasequeue.admin.job_range import (
     Range,
     SearchedRange,
     Wanted,

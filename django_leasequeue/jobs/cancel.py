@@ -16,7 +16,7 @@ from django_leasequeue import db
 from django_leasequeue.concurrency import slots
 from django_leasequeue.fields import NOW, UTCDateTimeField
 from django_leasequeue.jobs import deferred
-from django_leasequeue.jobs.actions import RERUN_FOR, batches, in_batches
+from django_leasequeue.jobs.batching import RERUN_FOR, batches, in_batches
 from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.jobs.events import CANCEL_REQUESTED, CANCELLED, event_by_user
 from django_leasequeue.jobs.row_updates import NO_RERUN, cancelled

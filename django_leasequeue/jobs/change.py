@@ -31,7 +31,7 @@ from django_leasequeue.dedup import Dedup
 from django_leasequeue.exceptions import LeaseQueueError
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import dedup_takeover, events, row_updates
-from django_leasequeue.jobs.actions import RERUN_FOR, batches
+from django_leasequeue.jobs.batching import RERUN_FOR, batches
 from django_leasequeue.jobs.dedup_takeover import Answer, Fate
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.states import Blocked, Status

@@ -15,7 +15,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue import clock, db, dedup
 from django_leasequeue.jobs import deferred
-from django_leasequeue.jobs.actions import RERUN_FOR
+from django_leasequeue.jobs.batching import RERUN_FOR
 from django_leasequeue.jobs.duplicates import release_ids
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from django_leasequeue.dedup import DispatchOutcome, released, with_window
 from django_leasequeue.exceptions import DedupConflict, UnknownTask
 from django_leasequeue.fields import UTCDateTimeField
 from django_leasequeue.jobs import deferred, expiry, row_updates
-from django_leasequeue.jobs.actions import RERUN_FOR
+from django_leasequeue.jobs.batching import RERUN_FOR
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import DedupKey, PreparedJob

@@ -23,7 +23,7 @@ from django_leasequeue import clock, db
 from django_leasequeue.concurrency import slots
 from django_leasequeue.fields import NOW, UTCDateTimeField
 from django_leasequeue.jobs import action_log, events, row_updates
-from django_leasequeue.jobs.actions import RERUN_FOR, batches
+from django_leasequeue.jobs.batching import RERUN_FOR, batches
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.job_spec import PreparedJob
 

@@ -20,7 +20,7 @@ from django_leasequeue import clock, db
 from django_leasequeue.concurrency import concurrency_keys, slots
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs import deferred
-from django_leasequeue.jobs.actions import in_batches
+from django_leasequeue.jobs.batching import in_batches
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.jobs.events import BY_HAND

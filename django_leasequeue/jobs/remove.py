@@ -21,7 +21,7 @@ from django_leasequeue import db
 from django_leasequeue.concurrency import slots
 from django_leasequeue.conf.settings import Rule, no_window_lasts
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs.actions import RERUN_FOR, add, batches
+from django_leasequeue.jobs.batching import RERUN_FOR, add, batches
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry

@@ -24,7 +24,7 @@ from django_leasequeue import db, dedup
 from django_leasequeue.exceptions import RetryRefused
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import dedup_takeover, events, row_updates
-from django_leasequeue.jobs.actions import (
+from django_leasequeue.jobs.batching import (
     RERUN_FOR,
     add,
     batches,

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from django.db.models import QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.jobs.actions import batches
+from django_leasequeue.jobs.batching import batches
 from django_leasequeue.states import FINAL
 from django_leasequeue.workflows import dependencies
 

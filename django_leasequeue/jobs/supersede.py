@@ -19,7 +19,7 @@ from django.db.models.functions import Coalesce, Greatest
 from django_leasequeue import clock, db
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import action_log, deferred, events, row_updates
-from django_leasequeue.jobs.actions import RERUN_FOR, ROWS, batches
+from django_leasequeue.jobs.batching import RERUN_FOR, ROWS, batches
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks.job_spec import PreparedJob
 from django_leasequeue.workflows.dependencies import UNFINISHED

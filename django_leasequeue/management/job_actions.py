@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 from django.db.models import BigIntegerField, QuerySet
 
 from django_leasequeue.jobs import actions, retry
-from django_leasequeue.jobs.actions import Action, batches
+from django_leasequeue.jobs.actions import Action
+from django_leasequeue.jobs.batching import batches
 from django_leasequeue.jobs.change import refusal
 from django_leasequeue.management.arguments import a_json, an_instant
 from django_leasequeue.management.job_selection import (

@@ -18,7 +18,7 @@ from django_leasequeue import db, history
 from django_leasequeue.dedup import has_expired
 from django_leasequeue.fields import NOW, BrokenJSON
 from django_leasequeue.history import Event
-from django_leasequeue.jobs.actions import batches
+from django_leasequeue.jobs.batching import batches
 from django_leasequeue.jobs.causes import Kind, in_short, last_error
 from django_leasequeue.jobs.obstacles import (
     Obstacle,

@@ -17,7 +17,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.models import QuerySet
 
 from django_leasequeue import clock, db
-from django_leasequeue.jobs.actions import RERUN_FOR, batches
+from django_leasequeue.jobs.batching import RERUN_FOR, batches
 from django_leasequeue.jobs.queues import fitting
 from django_leasequeue.schedules import firing
 

@@ -20,7 +20,7 @@ from django.db.models.lookups import IsNull
 
 from django_leasequeue import db
 from django_leasequeue.exceptions import JobGone, UnknownTask
-from django_leasequeue.jobs.actions import RERUN_FOR, ROWS, batches
+from django_leasequeue.jobs.batching import RERUN_FOR, ROWS, batches
 from django_leasequeue.jobs.identity import identity_of
 from django_leasequeue.states import FINAL, Blocked, Status
 from django_leasequeue.tasks import registry

@@ -22,7 +22,7 @@ from django.db.models import Count, Max, Min, Q, QuerySet
 from django_leasequeue import clock, db
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import action_log, events, row_updates
-from django_leasequeue.jobs.actions import batches
+from django_leasequeue.jobs.batching import batches
 from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.workflows import dependencies, removed_members

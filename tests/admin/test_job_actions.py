@@ -14,7 +14,7 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import path
 
 from django_leasequeue.admin import JobAdmin, job_actions
-from django_leasequeue.jobs import actions
+from django_leasequeue.jobs import batching
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.time_formats import local_time
 from tests.admin.actions import (
@@ -332,7 +332,7 @@ def test_a_job_that_is_gone(admin_client):
 def test_all_across_pages(admin_client, monkeypatch):
     """As many as the list has; the rest is told, and left alone."""
     monkeypatch.setattr(job_actions, "MOST", 5)
-    monkeypatch.setattr(actions, "ROWS", 2)
+    monkeypatch.setattr(batching, "ROWS", 2)
     jobs = JobFactory.create_batch(7)
     done_before = JobFactory(succeeded=True)
     everything = {"select_across": "1", "url": f"{JOBS}?status__exact=pending"}
@@ -409,7 +409,7 @@ def test_the_database_refuses(admin_client, caplog):
         pytest.MonkeyPatch.context() as patch,
         failing(OperationalError("as the test asked"), times=99, match=write),
     ):
-        patch.setattr("django_leasequeue.jobs.actions.RERUN_FOR", 0.0)
+        patch.setattr("django_leasequeue.jobs.batching.RERUN_FOR", 0.0)
         html = confirmed(admin_client, html)
     assert "3 jobs may not have been changed because of a database error" in html
     assert "as the test asked" in caplog.text

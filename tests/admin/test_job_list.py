@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from django_leasequeue.admin import JobAdmin, base, job_filters
+from django_leasequeue.admin import JobAdmin, base, job_filters, job_range
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.time_formats import local_time
@@ -265,12 +265,12 @@ def test_filter_by_queue(admin_client):
 
 def test_queues_are_read_step_by_step(monkeypatch):
     """Distinct and in order, no more than asked for, however many jobs each has."""
-    assert job_filters.queues(Job.objects.all()) == []
+    assert job_range.queues(Job.objects.all()) == []
     for queue in ("c", "a", "b", "a", "c"):
         JobFactory(queue=queue)
-    assert job_filters.queues(Job.objects.all()) == ["a", "b", "c"]
+    assert job_range.queues(Job.objects.all()) == ["a", "b", "c"]
     monkeypatch.setattr(job_filters, "MOST_QUEUES", 2)
-    assert job_filters.queues(Job.objects.all()) == ["a", "b"]
+    assert job_range.queues(Job.objects.all()) == ["a", "b"]
 
 
 @pytest.mark.django_db(transaction=True)

@@ -7,7 +7,7 @@ import pytest
 from django.db import connection
 
 from django_leasequeue import db
-from django_leasequeue.admin import JobAdmin, base, job_filters
+from django_leasequeue.admin import JobAdmin, base, job_filters, job_range
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import GroupWait, Job
 from tests.admin.pages import JOBS, listed, one_step, page, statements
@@ -21,7 +21,7 @@ FEW = {(job_filters, "NEXT"): 100, (base, "MOST"): 100, (job_filters, "ENTRIES")
 @pytest.fixture
 def short_reach(monkeypatch):
     """Let lists look at two jobs where no index leads."""
-    monkeypatch.setattr(job_filters, "NEXT", 2)
+    monkeypatch.setattr(job_range, "NEXT", 2)
 
 
 # --- What an index leads to is found however far it is
@@ -52,7 +52,7 @@ def test_jobs_far_from_the_begin_by_status_queue_and_task(admin_client, short_re
 
 def test_more_than_is_read_of_an_index(admin_client, short_reach, monkeypatch):
     """Of each queue and task those that ended last, besides what the list has looked at."""
-    monkeypatch.setattr(job_filters, "ENTRIES", 4)
+    monkeypatch.setattr(job_range, "ENTRIES", 4)
     ages = (timedelta(hours=hours) for hours in (9, 8, 7, 6))
     many = [JobFactory(failed=True, finished_at=DatabaseNow(-age)) for age in ages]
     one = JobFactory(failed=True, queue="mail")

@@ -4,7 +4,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
 
-from django_leasequeue.jobs import actions
+from django_leasequeue.jobs import batching
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
@@ -102,7 +102,7 @@ def test_a_job_that_changed_and_still_matches_is_selected():
 
 
 def test_a_filter_that_depends_on_jobs_of_an_earlier_batch(monkeypatch):
-    monkeypatch.setattr(actions, "ROWS", 1)
+    monkeypatch.setattr(batching, "ROWS", 1)
     jobs = [JobFactory(group="g", priority=priority) for priority in (5, 0)]
     urgent = Job.objects.pending().filter(priority=5).values("group")
     done = Job.objects.filter(group__in=urgent).cancel()

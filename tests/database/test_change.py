@@ -11,7 +11,7 @@ from django.test import override_settings
 from django_leasequeue import Concurrency, Dedup, dispatched_by
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import UnknownTask
-from django_leasequeue.jobs import actions, change, events
+from django_leasequeue.jobs import batching, change, events
 from django_leasequeue.models import Job
 from django_leasequeue.time_formats import local_time
 from tests.admin.pages import step_of
@@ -115,7 +115,7 @@ def test_its_time():
 
 def test_each_kind_is_told(monkeypatch):
     """In steps of few rows as well; what was changed is not changed again."""
-    monkeypatch.setattr(actions, "ROWS", 2)
+    monkeypatch.setattr(batching, "ROWS", 2)
     waiting, like_that = JobFactory.create_batch(3), JobFactory(priority=5)
     rest = [JobFactory(**{kind: True}) for kind in ("leased", "failed", "succeeded")]
     gone = JobFactory()
@@ -176,7 +176,7 @@ def test_what_a_dispatch_would_refuse(wanted, error, says):
 
 def test_arguments_have_to_fit_the_task_of_every_job_that_waits(monkeypatch):
     """Before any is changed; those that run or have ended keep theirs."""
-    monkeypatch.setattr(actions, "ROWS", 1)
+    monkeypatch.setattr(batching, "ROWS", 1)
     fits, other = JobFactory(), JobFactory(task="tests.gone")
     before = table()
     with pytest.raises(UnknownTask):

@@ -13,7 +13,7 @@ from django.utils import translation
 
 from django_leasequeue import cron, every
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import actions, search
+from django_leasequeue.jobs import batching, search
 from django_leasequeue.management import job_reports
 from django_leasequeue.management.commands.jobs import VERBS
 from django_leasequeue.models import GroupWait, Job, Queue, Schedule
@@ -577,7 +577,7 @@ def test_filters_narrow_ids(jobs):
 
 
 def test_more_than_one_call_changes(jobs, monkeypatch):
-    monkeypatch.setattr(actions, "ROWS", 2)
+    monkeypatch.setattr(batching, "ROWS", 2)
     JobFactory.create_batch(7)
     said = jobs("cancel", "--queue=default", "--limit=5", "--yes")
     assert (said.code, said.lines) == (0, ["Cancelled: 5 jobs."])

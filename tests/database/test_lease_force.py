@@ -5,7 +5,7 @@ import datetime as dt
 from asgiref.sync import async_to_sync
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import actions, lease
+from django_leasequeue.jobs import batching, lease
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Status
@@ -73,7 +73,7 @@ def test_a_lease_that_is_past():
 
 def test_what_does_not_run_is_told_and_left(monkeypatch):
     """In steps of few rows as well."""
-    monkeypatch.setattr(actions, "ROWS", 2)
+    monkeypatch.setattr(batching, "ROWS", 2)
     running = JobFactory.create_batch(3, leased=True)
     waiting, failed, other = (
         JobFactory(),

@@ -5,7 +5,7 @@ import datetime as dt
 from asgiref.sync import async_to_sync
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import actions
+from django_leasequeue.jobs import batching
 from django_leasequeue.jobs import remove as remove_module
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.models import GroupWait, Job, Step
@@ -58,7 +58,7 @@ def test_what_a_window_holds_stays_and_is_told():
 
 
 def test_in_steps_and_what_is_gone(monkeypatch):
-    monkeypatch.setattr(actions, "ROWS", 2)
+    monkeypatch.setattr(batching, "ROWS", 2)
     jobs = JobFactory.create_batch(5, failed=True)
     gone_id = jobs[0].pk
     selection = Selection(Job.objects.all()._everything(), Job.objects.all())

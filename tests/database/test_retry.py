@@ -9,7 +9,7 @@ from django.db import transaction
 from django_leasequeue import Dedup
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import RetryRefused
-from django_leasequeue.jobs import actions
+from django_leasequeue.jobs import batching
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed
 from django_leasequeue.states import Status
@@ -130,7 +130,7 @@ def test_one_call_tells_each_kind_apart():
 
 
 def test_many(monkeypatch):
-    monkeypatch.setattr(actions, "ROWS", 2)
+    monkeypatch.setattr(batching, "ROWS", 2)
     jobs = [JobFactory(failed=True) for _ in range(5)]
     lost = [JobFactory(failed=True, released_dedup_id=f"k{n}") for n in range(3)]
     done = Job.objects.finished().retry()

@@ -5,7 +5,7 @@ import datetime as dt
 from asgiref.sync import async_to_sync
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import actions, retry
+from django_leasequeue.jobs import batching, retry
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
@@ -39,7 +39,7 @@ def test_a_delayed_job_is_due():
 
 def test_what_is_not_delayed_is_told_and_left(monkeypatch):
     """In steps of few rows as well."""
-    monkeypatch.setattr(actions, "ROWS", 2)
+    monkeypatch.setattr(batching, "ROWS", 2)
     due = JobFactory()
     delayed = JobFactory.create_batch(3, scheduled=True)
     other = JobFactory(scheduled=True)

@@ -9,7 +9,7 @@ from django.db import transaction
 
 from django_leasequeue import Group, chain
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import actions
+from django_leasequeue.jobs import batching
 from django_leasequeue.models import Job
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import run_jobs
@@ -52,7 +52,7 @@ def retry_by_command(jobs):
 @pytest.fixture
 def eager_worker(monkeypatch):
     """Check all followers after each commit of a retry, which takes two jobs at a time."""
-    monkeypatch.setattr(actions, "ROWS", 2)
+    monkeypatch.setattr(batching, "ROWS", 2)
     wait_again = dependencies.wait_again
 
     def then_check(*args):
