@@ -76,12 +76,6 @@ def as_rst(app, what, name, obj, options, lines):
     lines[:] = made
 
 
-def is_of_the_worker(app, what, name, obj, skip, options):
-    """Leave out the methods that only workers call: they name a function of the inner modules."""
-    return bool(re.match("See (jobs|concurrency)[.]", obj.__doc__ or "")) or None
-
-
 def setup(app):
     """Called by Sphinx."""
-    app.connect("autodoc-skip-member", is_of_the_worker)
     app.connect("autodoc-process-docstring", as_rst)

@@ -30,7 +30,8 @@ from django_leasequeue.jobs.causes import Cause
 from django_leasequeue.jobs.identity import identity_of, same_job
 from django_leasequeue.jobs.steps import LONGEST_STEP
 from django_leasequeue.jobs.wait import result_of, timeout_error, wait_for
-from django_leasequeue.managers import JobManager, JobQuerySet, alters_data
+from django_leasequeue.managers import JobManager, JobQuerySet
+from django_leasequeue.managers.base import alters_data
 from django_leasequeue.origins import LONGEST_ORIGIN
 from django_leasequeue.states import FINAL, GROUP_WAITS, Blocked, Status
 from django_leasequeue.tasks.job_spec import LONGEST_GROUP

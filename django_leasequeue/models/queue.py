@@ -8,7 +8,7 @@ from django.utils.translation import gettext_lazy as _
 from django_leasequeue import db
 from django_leasequeue.fields import ExactCharField, UTCDateTimeField
 from django_leasequeue.jobs import queues
-from django_leasequeue.managers import VerbQuerySet, alters_data
+from django_leasequeue.managers.base import VerbQuerySet, alters_data
 from django_leasequeue.models.job import Job
 from django_leasequeue.validation import LONGEST_QUEUE
 

@@ -13,13 +13,8 @@ from django.utils.translation import gettext_lazy as _
 from django_leasequeue import db
 from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeField
 from django_leasequeue.loggers import PackageLogger
-from django_leasequeue.managers import (
-    Dispatch,
-    VerbQuerySet,
-    _complete,
-    alters_data,
-    queryset_only,
-)
+from django_leasequeue.managers import Dispatch, _complete
+from django_leasequeue.managers.base import VerbQuerySet, alters_data, queryset_only
 from django_leasequeue.models.job import Job
 from django_leasequeue.private_api.querysets import (
     get_combinator,

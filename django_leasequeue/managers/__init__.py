@@ -1,4 +1,4 @@
-"""`Job.objects`: dispatch jobs, choose them by filters, act on them, and what workers call.
+"""`Job.objects`: dispatch jobs, filter them, and act on them.
 
 Each method hands its work to the file of the same name in `jobs/`. One for the whole table, such as
 dispatch(), refuses a queryset with a filter; one for chosen jobs, such as cancel(), is not on the
@@ -7,53 +7,43 @@ manager.
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar, Unpack
-from uuid import UUID
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, Unpack
 
 from asgiref.sync import sync_to_async
-from django.db import Error, models, router
+from django.db import Error, models
 from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.clock import Duration
-from django_leasequeue.concurrency import lines, slots
 from django_leasequeue.dedup import DispatchOutcome, expired
 from django_leasequeue.exceptions import WaitTimeout
 from django_leasequeue.jobs import (
     cancel,
     causes,
     change,
-    claim,
     dispatch,
     expiry,
     lease,
     remove,
     retry,
-    settle,
-    steps,
     why,
 )
 from django_leasequeue.jobs.action_log import log_changes
 from django_leasequeue.jobs.batching import batches
-from django_leasequeue.jobs.cancel import CancelResult, requested
+from django_leasequeue.jobs.cancel import CancelResult
 from django_leasequeue.jobs.change import ChangeKeywords, ChangeResult
-from django_leasequeue.jobs.claim import Claim
-from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.dispatch import dispatched, is_plain
-from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.remove import RemoveResult
 from django_leasequeue.jobs.retry import RetryResult, RunNowResult
-from django_leasequeue.jobs.selection import Selection, unordered
-from django_leasequeue.jobs.settle import SettleResult
+from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.jobs.wait import Wait, have_ended
-from django_leasequeue.outcomes import Outcome
+from django_leasequeue.managers.base import alters_data, queryset_only
+from django_leasequeue.managers.worker_methods import WorkerMethods
 from django_leasequeue.private_api.querysets import (
     get_combinator,
-    get_explicit_alias,
-    is_filtered,
     is_sliced,
 )
 from django_leasequeue.states import FINAL, Status
@@ -76,20 +66,6 @@ from django_leasequeue.workflows.after import prepare_followers
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
-
-Verb = TypeVar("Verb", bound=Callable[..., Any])
-
-
-def queryset_only(verb: Verb) -> Verb:
-    """Keep this method off the manager, where it would mean all rows by mistake."""
-    verb.queryset_only = True  # type: ignore[attr-defined]
-    return alters_data(verb)
-
-
-def alters_data(verb: Verb) -> Verb:
-    """Forbid templates to call this method, of a queryset or of a row that they are handed."""
-    verb.alters_data = True  # type: ignore[attr-defined]
-    return verb
 
 
 class Dispatch(NamedTuple):
@@ -129,35 +105,7 @@ def _complete(dispatches: list[Dispatch]) -> list[Dispatch]:
     return dispatches
 
 
-Row = TypeVar("Row", bound=models.Model)
-
-
-class VerbQuerySet(models.QuerySet[Row]):
-    """A queryset with methods for the whole table, such as dispatch()."""
-
-    def _rows(self) -> models.QuerySet[Row]:
-        """Return the whole table's rows, where they are written."""
-        if is_filtered(self) or is_sliced(self):
-            raise TypeError(
-                "This method acts on the whole table and would ignore the filter. Call it on "
-                f"{self.model.__name__}.objects or {self.model.__name__}.objects.using(alias)."
-            )
-        # It reads where it writes: a replica may not have the row yet.
-        alias = get_explicit_alias(self) or router.db_for_write(self.model)
-        return models.QuerySet(self.model, using=alias)
-
-    def _everything(self) -> models.QuerySet[Row]:
-        """Return the whole table's rows, where they are written, whatever the filter is."""
-        return type(self)(self.model, using=get_explicit_alias(self))._rows()
-
-    def _chosen(self) -> tuple[models.QuerySet[Row], list[int]]:
-        """Return the whole table's rows, and the ids of those in this queryset."""
-        rows = self._everything()
-        ids = unordered(self).using(rows.db).values_list("pk", flat=True)
-        return rows, sorted(set(ids))
-
-
-class JobQuerySet(VerbQuerySet["Job"]):
+class JobQuerySet(WorkerMethods):
     """Jobs, with filters and all actions. `using(alias)` chooses the database."""
 
     # --- Making jobs: one, or many in one transaction
@@ -425,118 +373,6 @@ class JobQuerySet(VerbQuerySet["Job"]):
     async def aremove(self) -> RemoveResult:
         """See remove()."""
         return await sync_to_async(self.remove)()
-
-    # --- What workers do to jobs; prune() is for projects too
-
-    @alters_data
-    def claim(
-        self,
-        selection: QueueSelection,
-        limit: int,
-        token: UUID,
-        worker: str,
-        *,
-        expired: bool = True,
-        since: float | None = None,
-        alone: bool = False,
-        at_once: int | None = None,
-        likely: object = None,
-    ) -> Claim:
-        """See jobs.claim.claim. `likely` is ignored, and kept for backward compatibility."""
-        request = claim.ClaimRequest(
-            selection=selection,
-            limit=limit,
-            token=token,
-            worker=worker,
-            solo=alone,
-            check_overdue=expired,
-            at_once=at_once,
-        )
-        if since is not None:
-            return claim.find_claimed(self._rows(), request, since)
-        return claim.claim(self._rows(), request)
-
-    @alters_data
-    def claim_job(self, pk: int, token: UUID, worker: str) -> ClaimedJob | None:
-        """See jobs.claim.claim_job."""
-        return claim.claim_job(self._rows(), pk, token, worker)
-
-    @alters_data
-    def call_forgotten(self, after: str = "") -> tuple[str, bool]:
-        """See concurrency.slots.wake_forgotten."""
-        return slots.wake_forgotten(self._rows(), after)
-
-    @alters_data
-    def start_left_behind(self) -> None:
-        """See workflows.groups.start_left_behind."""
-        groups.start_left_behind(self._rows())
-
-    @alters_data
-    def prune_slots(self) -> int:
-        """See concurrency.slots.prune and concurrency.lines.prune."""
-        return slots.prune(self._rows()) + lines.prune(self._rows())
-
-    def cancel_requested(self, tokens: list[UUID]) -> dict[UUID, set[int]]:
-        """See jobs.cancel.requested."""
-        return requested(self._rows(), tokens)
-
-    @alters_data
-    def progress(self, job: ClaimedJob, text: str) -> bool:
-        """See jobs.steps.progress."""
-        return steps.progress(self._rows(), job, text)
-
-    @alters_data
-    def record_step(
-        self, job: ClaimedJob, name: str, result: str, seconds: float, *, first: bool
-    ) -> bool:
-        """See jobs.steps.record_step."""
-        return steps.record_step(self._rows(), job, name, result, seconds, first)
-
-    @alters_data
-    def renew(self, token: UUID) -> lease.Renewal:
-        """See jobs.lease.renew."""
-        return self.renew_all([token])[token]
-
-    @alters_data
-    def renew_all(self, tokens: list[UUID]) -> dict[UUID, lease.Renewal]:
-        """See jobs.lease.renew."""
-        return lease.renew(self._rows(), tokens)
-
-    @alters_data
-    def renew_own(self, job: ClaimedJob) -> bool:
-        """See jobs.lease.renew_own."""
-        return lease.renew_own(self._rows(), job)
-
-    @alters_data
-    def settle(
-        self,
-        finished: list[tuple[ClaimedJob, Outcome]],
-        *,
-        with_writes: bool = False,
-        recognise: bool = True,
-    ) -> list[SettleResult]:
-        """See jobs.settle.settle."""
-        return settle.settle(self._rows(), finished, with_writes, recognise)
-
-    @alters_data
-    def release(
-        self,
-        token: UUID,
-        ids: Collection[int] | None = None,
-        death: str | None = None,
-        *,
-        alone: bool = False,
-        why: str | None = None,
-    ) -> set[int]:
-        """See jobs.lease.release."""
-        return lease.release(self._rows(), token, ids, death, alone, why)
-
-    @alters_data
-    def start_after_groups(
-        self, seen: groups.GroupState | None = None
-    ) -> groups.GroupCheck:
-        """See workflows.groups.start."""
-        return groups.start(self._rows(), seen)
 
     @alters_data
     def prune(
