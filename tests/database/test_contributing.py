@@ -53,12 +53,15 @@ def test_links_lead_somewhere():
         assert (ROOT / target).exists(), target
 
 
-@pytest.mark.parametrize("folder", ["jobs", "db", "worker"])
+@pytest.mark.parametrize("folder", ["db", "jobs", "schedules", "worker", "workflows"])
 def test_each_file_has_tests_of_its_name_or_a_row_in_the_table(folder):
     tests = [f"{path.stem}_" for path in ROOT.glob("tests/*/test_*.py")]
     table = TEXT.partition("| file | tests |")[2].partition("\n\n")[0]
     for path in (ROOT / PACKAGE / folder).rglob("[a-z]*.py"):
-        if not any(test.startswith(f"test_{path.stem}_") for test in tests):
+        prefixes = f"test_{path.stem}_"
+        if folder == "schedules":
+            prefixes = (prefixes, f"test_schedule_{path.stem}_")
+        if not any(test.startswith(prefixes) for test in tests):
             assert f"`{path.relative_to(PACKAGE)}`" in table
 
 
