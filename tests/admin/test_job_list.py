@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from django_leasequeue.admin import JobAdmin, base, job_filters, job_range
+from django_leasequeue.admin import JobAdmin, base, job_range
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.time_formats import local_time
@@ -269,7 +269,7 @@ def test_queues_are_read_step_by_step(monkeypatch):
     for queue in ("c", "a", "b", "a", "c"):
         JobFactory(queue=queue)
     assert job_range.queues(Job.objects.all()) == ["a", "b", "c"]
-    monkeypatch.setattr(job_filters, "MOST_QUEUES", 2)
+    monkeypatch.setattr(job_range, "MOST_QUEUES", 2)
     assert job_range.queues(Job.objects.all()) == ["a", "b"]
 
 

@@ -7,7 +7,7 @@ import pytest
 from django.db import connection
 
 from django_leasequeue import db
-from django_leasequeue.admin import JobAdmin, base, job_filters, job_range
+from django_leasequeue.admin import JobAdmin, base, job_range
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import GroupWait, Job
 from tests.admin.pages import JOBS, listed, one_step, page, statements
@@ -15,7 +15,7 @@ from tests.support.factories import JobFactory
 from tests.support.many_jobs import analyze, multiply
 from tests.support.query_plans import watched
 
-FEW = {(job_filters, "NEXT"): 100, (base, "MOST"): 100, (job_filters, "ENTRIES"): 100}
+FEW = {(job_range, "NEXT"): 100, (base, "MOST"): 100, (job_range, "ENTRIES"): 100}
 
 
 @pytest.fixture
