@@ -14,7 +14,7 @@ from django_leasequeue.monitoring import figures
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import run_jobs
-from django_leasequeue.worker.child import dependency_checker, pruner
+from django_leasequeue.worker.child import dependency_checker
 from django_leasequeue.workflows import followers, groups
 from tests.support.factories import JobFactory
 from tests.support.job_rows import (
@@ -203,7 +203,7 @@ def test_a_worker_goes_on_where_a_look_ran_out_of_time(monkeypatch):
     monkeypatch.setattr(followers, "ROWS", 2)
     monkeypatch.setattr(groups, "CALLER_SECONDS", 0)
     for name in "_FOLLOWER_SECONDS", "_PAUSE", "_GROUP_PAUSE_FACTOR":
-        monkeypatch.setattr(pruner, name, 0)
+        monkeypatch.setattr(dependency_checker, name, 0)
     others, (first, *_, last) = links(5), links(9)
     first.cancel()
     checker = dependency_checker.GroupChecker("default")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from django_leasequeue.worker.child import pruner
+from django_leasequeue.worker.child import dependency_checker
 from django_leasequeue.worker.child.dependency_checker import GroupChecker
 from django_leasequeue.workflows.groups import GroupCheck
 
@@ -20,7 +20,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch):
     clock = Clock()
-    monkeypatch.setattr(pruner, "clock", clock)
+    monkeypatch.setattr(dependency_checker, "clock", clock)
     return clock
 
 
@@ -46,7 +46,7 @@ def looks(clock, monkeypatch):
     class Model:
         objects = Jobs()
 
-    monkeypatch.setattr(pruner, "Job", Model)
+    monkeypatch.setattr(dependency_checker, "Job", Model)
     return looks
 
 
