@@ -16,7 +16,7 @@ from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.models import LogEntry
 from django.contrib.admin.views.main import SEARCH_VAR
 from django.core.exceptions import BadRequest, PermissionDenied
-from django.db import DatabaseError, router, transaction
+from django.db import DatabaseError, connections, router
 from django.db.models import QuerySet
 from django.http import (
     HttpRequest,
@@ -347,7 +347,7 @@ class ActingAdmin(ReadOnlyAdmin):
                 with dispatched_by(of_admin(request)):
                     part = verb.do(chosen, **options)
             except DatabaseError:
-                if transaction.get_connection(alias).in_atomic_block:
+                if connections[alias].in_atomic_block:
                     raise
                 logger.exception("Not all jobs could be changed (%s).", verb.name)
                 total["refused"] = dict.fromkeys(chain(*parts[number:]))

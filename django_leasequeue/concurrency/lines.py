@@ -23,7 +23,7 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from django.db import transaction
+from django.db import connections
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
@@ -368,7 +368,7 @@ class Lines:
         """Return a job's order in a line. `run_at`: as db.SortableTime reads it."""
         if isinstance(run_at, int | float):
             return claim_sort_key(priority, round(run_at * SECOND), pk)
-        connection = transaction.get_connection(self._rows.db)
+        connection = connections[self._rows.db]
         return claim_sort_key(priority, to_micros(db.read_time(run_at, connection)), pk)
 
 

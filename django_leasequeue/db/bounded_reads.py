@@ -304,7 +304,7 @@ def indexes_only(using: str) -> Iterator[None]:
     rows, and has no hints. In a transaction, since a pooler may give the session to other clients
     after it. On other databases it does nothing: see `force_index`.
     """
-    connection = transaction.get_connection(using)
+    connection = connections[using]
     if connection.vendor != "postgresql":
         yield
         return

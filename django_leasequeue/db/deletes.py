@@ -18,7 +18,7 @@ from contextlib import (
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
-from django.db import Error, IntegrityError, transaction
+from django.db import Error, IntegrityError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import (
     BooleanField,
@@ -85,7 +85,7 @@ def remove(
     except IntegrityError:
         pass  # ProtectedError and RestrictedError among them
     except Error as error:
-        connection = transaction.get_connection(rows.db)
+        connection = connections[rows.db]
         if not is_refusal(error, connection) and not is_lock_wait(error, connection):
             raise
     if len(ids) == 1:
@@ -159,7 +159,7 @@ def without_dependencies(rows: QuerySet[Job]) -> QuerySet[Job]:
 
     In a DELETE, InnoDB locks what a subquery reads. So each is one look-up in a forced index.
     """
-    connection = transaction.get_connection(rows.db)
+    connection = connections[rows.db]
     group = connection.ops.quote_name("group")
     parts = []
     for index, theirs, own in (
@@ -227,13 +227,13 @@ def keys_go_freely(using: str) -> bool:
     Not in InnoDB: it locks the entry of a key for each transaction that was told that the key is
     taken, until that ends.
     """
-    return transaction.get_connection(using).vendor != "mysql"
+    return connections[using].vendor != "mysql"
 
 
 @contextmanager
 def _brief_session(using: str) -> Iterator[None]:
     """Bound lock waits to a second where that is a setting of the session (InnoDB)."""
-    connection = transaction.get_connection(using)
+    connection = connections[using]
     if connection.vendor != "mysql":
         yield
         return
@@ -251,6 +251,6 @@ def _brief_session(using: str) -> Iterator[None]:
 
 def _brief_transaction(using: str) -> AbstractContextManager[None]:
     """Bound lock waits to a second where that is a setting of the transaction (PostgreSQL)."""
-    if transaction.get_connection(using).vendor != "postgresql":
+    if connections[using].vendor != "postgresql":
         return nullcontext()
     return bounded_transaction(using, _BRIEFLY)

@@ -18,7 +18,6 @@ from django.db import (
     OperationalError,
     connections,
     models,
-    transaction,
 )
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Model
@@ -123,7 +122,7 @@ def retry_if(
     function: Callable[[], T],
 ) -> T:
     """Do as retry_transient(), for the errors for which `again(error, connection)` is true."""
-    connection = transaction.get_connection(using)
+    connection = connections[using]
     deadline = clock.now() + seconds
     pause = 0.005  # a deadlock victim usually gets through at once
     while True:
@@ -252,7 +251,7 @@ def saying_what_to_migrate(rows: models.QuerySet[Model]) -> Iterator[None]:
     try:
         yield
     except Error as error:
-        if is_unmigrated(error, transaction.get_connection(rows.db)):
+        if is_unmigrated(error, connections[rows.db]):
             label = rows.model._meta.app_label
             note = (
                 f"The tables of the queue in database {rows.db!r} are missing or don't match "

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple, TypeVar
 
-from django.db import models, transaction
+from django.db import connections, models
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 from django.db.models import DEFERRED, Model, QuerySet, Value
@@ -62,7 +62,7 @@ def insert_row(
     expressions of the database's clock. `texts`: names of JSON fields whose values are JSON
     already, in ASCII without line breaks.
     """
-    connection = transaction.get_connection(rows.db)
+    connection = connections[rows.db]
     common = shape(connection, rows.model, tuple(new))
     values, params = [], []
     for field in common.fields:
@@ -94,7 +94,7 @@ def insert_rows(
     """
     if not new:
         return []
-    connection = transaction.get_connection(rows.db)
+    connection = connections[rows.db]
     columns = {}
     for name in set[str]().union(*new):
         field = get_field(rows.model, name)
@@ -111,7 +111,7 @@ def insert_columns(
     texts: Collection[str],
 ) -> list[int] | None:
     """Do as insert_rows(), given for each field its value in every row."""
-    connection = transaction.get_connection(rows.db)
+    connection = connections[rows.db]
     common = shape(connection, rows.model, tuple(sorted(new)))
     [total] = set(map(len, new.values()))
     columns = [
@@ -407,7 +407,7 @@ def insert_from(
     fields but the key, by name: values of the new row's fields, or expressions on the row of
     `source`.
     """
-    connection = transaction.get_connection(rows.db)
+    connection = connections[rows.db]
     quote, features = connection.ops.quote_name, connection.features
     columns, values = [], {}
     for name, value in new.items():
@@ -431,13 +431,13 @@ def insert_from(
 
 def bulk_insert_returns_ids(rows: QuerySet[Model]) -> bool:
     """Whether bulk_create() sets the ids of what it has inserted."""
-    features = transaction.get_connection(rows.db).features
+    features = connections[rows.db].features
     return features.can_return_rows_from_bulk_insert
 
 
 def first_inserted_id(rows: QuerySet[Model]) -> int:
     """Return the first id that the connection's last multi-row INSERT made (MySQL only)."""
-    with transaction.get_connection(rows.db).cursor() as cursor:
+    with connections[rows.db].cursor() as cursor:
         cursor.execute("SELECT LAST_INSERT_ID()")
         return cursor.fetchone()[0]
 
@@ -448,7 +448,7 @@ def reserve_ids(rows: QuerySet[Model], count: int) -> list[int] | None:
     Returns None if the role may not use the sequence. An INSERT needs no such privilege, so many
     roles lack it.
     """
-    connection = transaction.get_connection(rows.db)
+    connection = connections[rows.db]
     meta = rows.model._meta
     names = [connection.ops.quote_name(meta.db_table), meta.pk.column]
     sequence = "PG_GET_SERIAL_SEQUENCE(%s, %s)"
@@ -463,7 +463,7 @@ def reserve_ids(rows: QuerySet[Model], count: int) -> list[int] | None:
 
 def can_update_in_order(rows: QuerySet[Model]) -> bool:
     """Whether the database has UPDATE ... ORDER BY, which update_in_order() needs."""
-    return transaction.get_connection(rows.db).vendor == "mysql"
+    return connections[rows.db].vendor == "mysql"
 
 
 def update_in_order(

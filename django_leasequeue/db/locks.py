@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.core.exceptions import EmptyResultSet
-from django.db import DatabaseError, Error, models, transaction
+from django.db import DatabaseError, Error, connections, models, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Case, Model, Q, QuerySet, Value, When
 from django.db.models.expressions import RawSQL
@@ -55,7 +55,7 @@ def write_transaction(rows: QuerySet[Model]) -> Iterator[None]:
     project works at: at REPEATABLE READ, InnoDB would lock the gaps between them as well,
     and hold up all inserts there.
     """
-    connection = transaction.get_connection(rows.db)
+    connection = connections[rows.db]
     if not connection.features.has_select_for_update or is_read_committed(connection):
         begin: AbstractContextManager[None] = transaction.atomic(using=rows.db)
     else:
@@ -71,13 +71,13 @@ def take_write_lock(rows: QuerySet[Model]) -> None:
     To be called before anything is read: once another connection has written, SQLite refuses at
     once, whatever its busy timeout, to let a transaction write that has read before.
     """
-    if not transaction.get_connection(rows.db).features.has_select_for_update:
+    if not connections[rows.db].features.has_select_for_update:
         rows.filter(pk=0).update(claims=models.F("claims"))
 
 
 def has_row_locks(rows: QuerySet[Model, object]) -> bool:
     """Whether two transactions can write to the table at one time; on SQLite they can't."""
-    return transaction.get_connection(rows.db).features.has_select_for_update
+    return connections[rows.db].features.has_select_for_update
 
 
 def lock_rows(rows: QuerySet[Model, T]) -> list[T]:
@@ -103,7 +103,7 @@ def lock_available(rows: QuerySet[Model, T], through: str = "PRIMARY") -> list[T
     primary key. InnoDB locks whatever it reads, so that a sort would lock every candidate;
     and in a small table, or before it has counted the rows, it would rather sort.
     """
-    connection = transaction.get_connection(rows.db)
+    connection = connections[rows.db]
     features = connection.features
     if not features.has_select_for_update:
         return list(rows)
@@ -121,7 +121,7 @@ def lock_if_unchanged(
     Waits for those that are locked, by ascending key. On PostgreSQL, rows that no longer meet it
     may stay locked: if rows are missing, the caller unlocks them by rolling back to a savepoint.
     """
-    connection = transaction.get_connection(rows.db)
+    connection = connections[rows.db]
     # InnoDB unlocks a row that doesn't meet the condition only if it did not queue for its lock.
     found = rows.filter(without_index(condition, using=rows.db), _Keys(ids))
     if connection.vendor != "mysql":
@@ -145,7 +145,7 @@ def lock_dedup_entries(rows: QuerySet[Job], ids: list[int]) -> list[int]:
     For a delete on InnoDB. There a dispatch that has lost its insert keeps the entry locked, and
     next waits for the row, so a delete that waited for the entry would deadlock with it.
     """
-    if transaction.get_connection(rows.db).vendor != "mysql" or not ids:
+    if connections[rows.db].vendor != "mysql" or not ids:
         return ids
     holders = with_ids(rows, ids, dedup_id__isnull=False).order_by()
     by_queue: defaultdict[str, dict[int, str | None]] = defaultdict(dict)
@@ -177,7 +177,7 @@ def update_each(rows: QuerySet[Model], changes: dict[int, dict[str, Any]]) -> in
 
     Django's bulk_update() takes far longer to build such a statement than the database to run it.
     """
-    connection = transaction.get_connection(rows.db)
+    connection = connections[rows.db]
     quote = connection.ops.quote_name
     key = quote(get_column(rows.model, "pk"))
     cases = {}
@@ -237,7 +237,7 @@ def without_index(condition: Q, *, using: str) -> Q | Exact:
     For databases whose choice of an index can't be relied on: SQLite has usually counted
     nothing, and on InnoDB a wrong one costs locks.
     """
-    if not condition or transaction.get_connection(using).vendor == "postgresql":
+    if not condition or connections[using].vendor == "postgresql":
         return condition
     return Exact(Case(When(condition, then=Value(1)), default=Value(0)), 1)
 
@@ -269,7 +269,7 @@ def locking_read_is_fresh(connection: BaseDatabaseWrapper) -> bool:
 
 def keeps_others_out(using: str) -> bool:
     """Whether this connection is in a transaction beside which no other can write (SQLite)."""
-    connection = transaction.get_connection(using)
+    connection = connections[using]
     return connection.in_atomic_block and not connection.features.has_select_for_update
 
 
@@ -287,7 +287,7 @@ def update_free(
     Tries for so many `seconds`, then leaves those that other sessions still keep locked. For
     use outside a transaction.
     """
-    connection = transaction.get_connection(rows.db)
+    connection = connections[rows.db]
     deadline = clock.now() + seconds
     left = sorted(ids)
     while left:

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, TypeVar
 
-from django.db import Error, transaction
+from django.db import Error, connections, transaction
 from django.db.models import QuerySet
 
 from django_leasequeue import clock
@@ -69,7 +69,7 @@ def apart_if_refused(
         with write_transaction(rows):
             return [change(found[:most])]
     except Error as error:
-        if not is_refusal(error, transaction.get_connection(found.db)):
+        if not is_refusal(error, connections[found.db]):
             raise
     results: list[T] = []
 
@@ -89,7 +89,7 @@ def around_refusals(
     In one transaction, in which a refusal undoes what was done to its own job. Any other error
     of the database's undoes everything, and is raised.
     """
-    connection = transaction.get_connection(rows.db)
+    connection = connections[rows.db]
     refusals: dict[int, Error] = {}
     with write_transaction(rows):
         for key in list(keys):

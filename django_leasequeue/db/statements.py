@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from django.db import transaction
+from django.db import connections
 from django.db.models import Model, QuerySet
 
 from django_leasequeue.db.base import BaseStatements
@@ -26,13 +26,13 @@ _BY_VENDOR: dict[str, type[BaseStatements]] = {
 
 def get_statements(rows: QuerySet[Job]) -> BaseStatements:
     """Return the statements for the connection and the table of a queryset."""
-    connection = transaction.get_connection(rows.db)
+    connection = connections[rows.db]
     return _BY_VENDOR[connection.vendor](connection, rows.model._meta.db_table)
 
 
 def can_write_without_transaction(rows: QuerySet[Job]) -> bool:
     """Return whether a single UPDATE sees the newest rows without write_transaction()."""
-    connection = transaction.get_connection(rows.db)
+    connection = connections[rows.db]
     return connection.vendor == "sqlite" or is_read_committed(connection)
 
 
@@ -45,6 +45,6 @@ def which_have_rows(*querysets: QuerySet[Model]) -> list[bool]:
     subqueries = [compile_select(queryset.values("pk")[:1]) for queryset in querysets]
     columns = ", ".join(f"({sql})" for sql, _ in subqueries)
     values = [value for _, params in subqueries for value in params]
-    with transaction.get_connection(using).cursor() as cursor:
+    with connections[using].cursor() as cursor:
         cursor.execute(f"SELECT {columns}", values)
         return [pk is not None for pk in cursor.fetchone()]

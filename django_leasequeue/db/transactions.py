@@ -36,7 +36,7 @@ def read_committed(using: str) -> Iterator[None]:
     In a transaction that the caller has open it is a savepoint, and the isolation stays what it
     was.
     """
-    connection = transaction.get_connection(using)
+    connection = connections[using]
     outermost = not in_transaction(connection)
     if outermost and connection.vendor == "sqlite":
         with sqlite_begin_immediate(connection), transaction.atomic(using=using):
@@ -117,7 +117,7 @@ def on_commit(call: Callable[[], Any], *, using: str) -> bool:
     learn of their end. An error of `call` is logged and not raised, since a caller that has
     committed must not lose its other callbacks.
     """
-    connection = transaction.get_connection(using)
+    connection = connections[using]
     if not connection.in_atomic_block and not connection.get_autocommit():
         return False
 
@@ -220,7 +220,7 @@ def bounded_transaction(using: str, seconds: float) -> Iterator[None]:
     On PostgreSQL; elsewhere in one with the usual bound. In a transaction that the caller has open
     it is a savepoint, after which the bound is what it was.
     """
-    connection = transaction.get_connection(using)
+    connection = connections[using]
     is_savepoint = in_transaction(connection)
     with transaction.atomic(using=using):
         if connection.vendor != "postgresql":
@@ -242,7 +242,7 @@ def bounded_transaction(using: str, seconds: float) -> Iterator[None]:
 
 def waiting_at_most(rows: QuerySet[M], seconds: float) -> QuerySet[M]:
     """Return the rows, for an update outside a transaction that waits that long at the most."""
-    if transaction.get_connection(rows.db).vendor != "postgresql":
+    if connections[rows.db].vendor != "postgresql":
         return rows
     return rows.filter(_BoundIsSet(seconds))
 

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
-from django.db import Error, transaction
+from django.db import Error, connections
 from django.db.models import F, Q, QuerySet
 from django.db.models.functions import Coalesce
 
@@ -57,7 +57,7 @@ def cancel(selection: Selection) -> CancelResult:
         try:
             deferred.defer(rows, partial(_request, rows), some)
         except Error as error:
-            if not db.is_lock_wait(error, transaction.get_connection(rows.db)):
+            if not db.is_lock_wait(error, connections[rows.db]):
                 raise
             done.requested.difference_update(some)
             done.busy.update(some)

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict
 
-from django.db import Error, IntegrityError, transaction
+from django.db import Error, IntegrityError, connections
 from django.db.models import F, QuerySet
 
 from django_leasequeue import db
@@ -333,7 +333,7 @@ class _Part(NamedTuple):
 def _change_together(selection: Selection, wanted: Wanted, ids: list[int]) -> _Part:
     """Change jobs in one transaction, as far as no other job has a dedup id that they need."""
     rows = selection.rows
-    connection = transaction.get_connection(rows.db)
+    connection = connections[rows.db]
     for leaving in (False, True):
         try:
             return db.retry_transient(

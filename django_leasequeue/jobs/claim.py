@@ -44,7 +44,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 from uuid import UUID
 
-from django.db import Error, transaction
+from django.db import Error, connections
 from django.db.models import QuerySet
 
 from django_leasequeue import clock, db
@@ -211,7 +211,7 @@ def _start(
             return _start_with_limits(rows, request, targets, unwritable)
         return _start_without_limits(rows, request, targets)
     except Error as error:
-        if not db.is_refusal(error, transaction.get_connection(rows.db)):
+        if not db.is_refusal(error, connections[rows.db]):
             raise
         return _start_one_by_one(rows, request, lanes, unwritable)
 

@@ -22,7 +22,7 @@ from datetime import datetime
 from itertools import compress
 from typing import TYPE_CHECKING, TypeAlias
 
-from django.db import Error, IntegrityError, transaction
+from django.db import Error, IntegrityError, connections
 from django.db.models import QuerySet
 
 from django_leasequeue import clock, db, dedup
@@ -67,7 +67,7 @@ class DedupPass:
         self.is_single_row = is_single_row
         self.deadline = deadline
         self.use_locking_read = use_locking_read
-        self.connection = transaction.get_connection(rows.db)
+        self.connection = connections[rows.db]
         self.in_caller_transaction = db.in_transaction(self.connection)
         # Without an atomic block there is no on_commit(), so no write can be deferred.
         self.in_manual_transaction = (
@@ -272,7 +272,7 @@ def retry_until_decided(
     find the holder. Errors about that transaction itself are raised unchanged, and so is a
     violation of anything but the dedup constraint.
     """
-    connection = transaction.get_connection(rows.db)
+    connection = connections[rows.db]
     deadline = clock.now() + timeout
     use_locking_read = False
     lost_insert = None

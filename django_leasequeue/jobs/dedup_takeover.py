@@ -10,7 +10,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import TYPE_CHECKING, Any
 
-from django.db import Error, IntegrityError, transaction
+from django.db import Error, IntegrityError, connections
 from django.db.models import QuerySet
 
 from django_leasequeue import clock, db, dedup
@@ -43,7 +43,7 @@ def until_decided(
     `change` locks its job, calls take_over(), and changes the job if it gets the id. Returns the
     answer of `change`.
     """
-    connection = transaction.get_connection(rows.db)
+    connection = connections[rows.db]
     # The same limit bounds the wait for a rival that has taken the id and does not commit.
     deadline = clock.now() + RERUN_FOR
     while True:
@@ -75,7 +75,7 @@ def take_over(rows: QuerySet[Job], queue: str, dedup_id: str) -> Answer:
     holder = db.find_holder(rows, queue, dedup_id)
     if holder is None:
         return Fate.DONE, None
-    connection = transaction.get_connection(rows.db)
+    connection = connections[rows.db]
     # A job that holds the id for certain is not locked, since it may be running.
     if not (dedup.holds(holder) and db.reads_are_fresh(connection)):
         same = db.with_ids(rows, [holder.pk], queue=queue, dedup_id=dedup_id)

@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from django.core.exceptions import ObjectDoesNotExist
-from django.db import transaction
+from django.db import connections, transaction
 from django.db.models import QuerySet
 
 from django_leasequeue import db
@@ -163,7 +163,7 @@ def dispatched(jobs: Iterable[Job], using: str) -> None:
     """
     if not conf.immediate:
         return
-    connection = transaction.get_connection(using)
+    connection = connections[using]
     # In a transaction that the caller manages by hand, Django has no on_commit().
     if connection.in_atomic_block or connection.get_autocommit():
         transaction.on_commit(partial(_run, list(jobs), using), using=using)

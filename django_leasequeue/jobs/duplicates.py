@@ -11,7 +11,7 @@ from collections.abc import Collection
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from django.db import transaction
+from django.db import connections, transaction
 from django.db.models import F, Q, QuerySet, Value
 from django.db.models.functions import Greatest
 
@@ -317,7 +317,7 @@ def count_on_commit(rows: QuerySet[Job], skipped: Counter[Job]) -> None:
         for holder in skipped:
             _show(holder, _counted())
 
-    if transaction.get_connection(rows.db).in_atomic_block:
+    if connections[rows.db].in_atomic_block:
         db.on_commit(count, using=rows.db)
     else:
         count()

@@ -15,7 +15,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from django.db import transaction
+from django.db import connections
 from django.db.models import Expression, F, Q, QuerySet, Value
 from django.db.models.functions import Least
 
@@ -103,7 +103,7 @@ def due_checks(rows: QuerySet[Job]) -> QuerySet[Expiry]:
 def plan_checks(rows: QuerySet[Job], times: dict[int, datetime | timedelta]) -> None:
     """Have workers check jobs at these times, by id. A timedelta counts from now."""
     checks = checks_of(rows)
-    features = transaction.get_connection(rows.db).features
+    features = connections[rows.db].features
     checks.bulk_create(
         [checks.model(pk, _check_at(times[pk])) for pk in sorted(times)],
         batch_size=ROWS // 2,

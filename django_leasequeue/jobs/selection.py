@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from django.db import transaction
+from django.db import connections
 from django.db.models import Model, QuerySet
 
 from django_leasequeue import db
@@ -41,7 +41,7 @@ class Selection:
         self.rows = rows
         self._queryset = unordered(queryset).using(rows.db)
         # False if the caller's transaction reads from a snapshot, unlike its locking reads.
-        self._is_fresh = db.reads_are_fresh(transaction.get_connection(rows.db))
+        self._is_fresh = db.reads_are_fresh(connections[rows.db])
         self._versions: dict[int, int] = {}
         self.expiring: list[int] = []
         found = self._queryset.values_list("pk", "expires_at", *_VERSION)

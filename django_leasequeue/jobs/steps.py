@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from django.db import IntegrityError, transaction
+from django.db import IntegrityError, connections, transaction
 from django.db.models import (
     Exists,
     F,
@@ -94,7 +94,7 @@ def record_step(
     error if passing trouble does not pass within a second.
     """
     write = partial(_record, rows, job, name, result, seconds, first)
-    if db.in_transaction(transaction.get_connection(rows.db)):
+    if db.in_transaction(connections[rows.db]):
         write = partial(_in_savepoint, rows, write)
     try:
         if db.retry_transient(rows.db, STEP_RERUN_FOR, write):

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import sync_to_async
-from django.db import transaction
+from django.db import connections
 from django.db.models import BooleanField, ExpressionWrapper, QuerySet
 
 from django_leasequeue import clock, db
@@ -163,7 +163,7 @@ def read(job: Job, rows: QuerySet[Job]) -> None:
 
 def _seen(look: Callable[[], bool], rows: QuerySet[Job]) -> bool:
     over = db.retry_transient(rows.db, _RERUN_FOR, look)
-    if not over and db.in_transaction(transaction.get_connection(rows.db)):
+    if not over and db.in_transaction(connections[rows.db]):
         raise WaitInTransaction(rows.db)
     return over
 

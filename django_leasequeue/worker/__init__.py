@@ -5,7 +5,7 @@ Here is run_job(), which runs one job in the caller's process.
 
 import contextlib
 
-from django.db import transaction
+from django.db import connections
 
 from django_leasequeue import db
 from django_leasequeue.exceptions import JobNotRunnable
@@ -38,7 +38,7 @@ def run_at_once(job_id: int, using: str) -> str | None:
     """
     from django_leasequeue.models import Job
 
-    if db.in_transaction(transaction.get_connection(using)):
+    if db.in_transaction(connections[using]):
         return None
     if Job.objects.using(using).due().filter(pk=job_id).exists():
         # A worker may have been quicker.

@@ -13,7 +13,7 @@ from contextlib import nullcontext
 from datetime import timedelta
 from typing import NamedTuple
 
-from django.db import Error, transaction
+from django.db import Error, connections, transaction
 
 from django_leasequeue import db, origins
 from django_leasequeue.db.transactions import read_committed
@@ -171,7 +171,7 @@ class _Attempt:
         """Decide what holds after the begin, the settle, the commit or a callback raised."""
         if self.context.committed is None and self._is_committed():
             self._note_commit()
-            if db.is_connection_lost(error, transaction.get_connection(self.using)):
+            if db.is_connection_lost(error, connections[self.using]):
                 return  # only the commit's answer was lost
         if self.context.committed is not None:
             log_about(
@@ -207,7 +207,7 @@ class _Attempt:
         if self.context.limit.was_interrupted:
             # The interrupt broke the connection, so this is no outage.
             return timed_out(self.job, self.call.task, error)
-        connection = transaction.get_connection(self.using)
+        connection = connections[self.using]
         self.context.lost_database |= db.comes_of_outage(error, self.using)
         database_causes = (db.is_transient, db.is_connection_lost, db.is_unwritable)
         if any(is_cause(error, connection) for is_cause in database_causes):
