@@ -1,5 +1,8 @@
 """The SQL that every job needs, for each database."""
 
+import contextlib
+import inspect
+import itertools
 import re
 from types import SimpleNamespace
 
@@ -8,6 +11,7 @@ from django.db import connection
 
 from django_leasequeue.db import ClaimedRow, mysql, postgresql, sqlite
 from django_leasequeue.db.claims import LaneRow
+from django_leasequeue.models import Job, Queue, WaitingLine
 
 VENDORS = [
     (postgresql, postgresql.PostgreSQLStatements),
@@ -58,3 +62,46 @@ def test_lanes_select_the_fields_of_lane_row(statements_class):
     # The summary has columns of its own, and leaves those of a lane empty.
     summary_columns = r"SELECT( NULL,){6}\s+\(SELECT .*AS min_blocked,.*AS line_due_in"
     assert re.search(summary_columns, statements.limits_summary(), re.DOTALL)
+
+
+# The names in the statements that no model defines: aliases, types and the columns of JSON_EACH().
+OTHER_NAMES = {
+    *("free", "head", "heads", "job", "jobs", "k", "kinds", "l", "lanes", "named", "q"),
+    *("limited_lanes", "queues", "run", "unlimited_lanes"),
+    *("bigint", "float8", "int4", "jsonb", "text", "timestamptz", "uuid"),
+    *("key", "value"),
+}
+
+
+def every_statement(statements):
+    """Yield the SQL of each public method, for each combination of its flags."""
+    for name, method in inspect.getmembers(statements, inspect.ismethod):
+        signature = inspect.signature(method)
+        types = [parameter.annotation for parameter in signature.parameters.values()]
+        if name[0] == "_" or signature.return_annotation is not str:
+            continue
+        if set(types) <= {bool, str}:
+            choices = [(False, True) if kind is bool else ("1",) for kind in types]
+            for values in itertools.product(*choices):
+                with contextlib.suppress(NotImplementedError):
+                    yield method(**dict(zip(signature.parameters, values, strict=True)))
+
+
+@pytest.mark.parametrize("statements_class", [cls for _, cls in VENDORS])
+def test_statements_name_only_existing_columns(statements_class):
+    """Catch a misspelt name without a server, since mypy doesn't read SQL."""
+    known = {*OTHER_NAMES, *LaneRow._fields}
+    known |= {field.column for field in Job._meta.concrete_fields}
+    known |= {index.name for index in Job._meta.indexes}
+    for model, name in (
+        (Queue, "name"),
+        (Queue, "paused_at"),
+        (WaitingLine, "wake_at"),
+    ):
+        known |= {model._meta.db_table, model._meta.get_field(name).column}
+    sql = " ".join(every_statement(build(statements_class)))
+    # Keywords and functions are in upper case. Leave out strings and placeholders.
+    sql = re.sub(r"'[^']*'|%\(\w+\)s", "", sql)
+    names = set(re.findall(r"\b[a-z_]\w*", sql))
+    assert {"suppressed", "dedup_until", "worker_ids", "run_seconds"} <= names
+    assert names - known == set()
