@@ -304,15 +304,17 @@ def count_on_commit(rows: QuerySet[Job], skipped: Counter[Job]) -> None:
     """Count skipped dispatches after the commit, if any, except on rows that stay locked."""
     if not skipped:
         return
+    # Read now: the caller may delete an instance before the commit, which clears its pk.
+    ids_by_count = _group_by_count(skipped)
 
     def count() -> None:
         if skipped.total() == 1:
             # This takes one statement, where update_free() needs a transaction.
-            [holder] = skipped
-            if not db.count_skipped(rows, holder.pk, COUNTING):
+            [pk] = ids_by_count[1]
+            if not db.count_skipped(rows, pk, COUNTING):
                 return
         else:
-            for times, ids in _group_by_count(skipped).items():
+            for times, ids in ids_by_count.items():
                 db.update_free(rows, ids, _counted(times), COUNTING)
         for holder in skipped:
             _show(holder, _counted())

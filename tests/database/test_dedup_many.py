@@ -13,7 +13,7 @@ from django_leasequeue import Concurrency, Dedup
 from django_leasequeue.jobs import duplicates, insert
 from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
-from tests.support.job_rows import statements, table
+from tests.support.job_rows import claim, settle_through, statements, table
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -282,3 +282,14 @@ def test_holders_are_locked_by_ascending_primary_key():
     (lock,) = [sql for sql in sent if "FOR UPDATE" in sql]
     assert "ORDER BY" in lock
     assert Job.objects.filter(released_dedup_id__isnull=False).count() == 5
+
+
+def test_skipped_dispatches_are_counted_if_another_holder_is_deleted():
+    specs = [spec(key, ttl=60) for key in "ab"]
+    dispatch_many(specs)
+    for job in claim():
+        settle_through(job)
+    with transaction.atomic():
+        deleted, kept = (job for job, _ in dispatch_many(specs))
+        deleted.delete()
+    assert Job.objects.get(pk=kept.pk).suppressed == 1
