@@ -182,9 +182,7 @@ def action_for(prepared: PreparedJob, holder: Job) -> DuplicateAction:
             columns["run_at"] = prepared.run_at or db.DatabaseNow(prepared.delay)
             if holder.concurrency_key is not None or holder.limits is not None:
                 # It need not wait for a limit before it is due.
-                columns["blocked"] = row_updates.without_limit_wait(
-                    prepared.values["limits"]
-                )
+                columns["blocked"] = row_updates.without_limit_wait(prepared.limits)
     if holder.status == Status.RUNNING and rules.rerun:
         outcome = DispatchOutcome.RERUN
         columns["rerun"] = True
@@ -226,8 +224,9 @@ def _later_expiry(prepared: PreparedJob) -> Greatest | None:
 
 def _key_columns(prepared: PreparedJob, holder: Job) -> dict[str, Any]:
     """Return the columns of the limits that the new arguments make, if they differ."""
-    names = ("concurrency_key", "concurrency_limit", "limits")
+    names = ("concurrency_key", "concurrency_limit")
     columns = {name: prepared.values[name] for name in names}
+    columns["limits"] = prepared.limits
     if all(getattr(holder, name) == value for name, value in columns.items()):
         return {}
     # It need not wait for the old limits any more.

@@ -5,6 +5,7 @@ That is the groups that they wait for, and the checks of their expiry.
 
 from __future__ import annotations
 
+import json
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -114,6 +115,8 @@ def _insert_alike(
     new = {name: [value] * count for name, value in shared.items()} | texts
     ids = db.insert_columns(rows, new, TEXTS) or _marked_ids(rows, mark, count)
     own = {name: serialization.load_each(texts[name]) for name in texts}
+    if "limits" in shared:  # Each instance gets its own list.
+        own["limits"] = serialization.load_each([json.dumps(shared["limits"])] * count)
     return db.inserted_alike(rows, shared, own | {"id": ids})
 
 
@@ -232,6 +235,7 @@ def _columns(nonce: int, prepared: PreparedJob) -> dict[str, Any]:
             columns["dedup_ttl"] = dedup.window
             columns["dedup_until"] = _now(dedup.window)
     if values["limits"]:
+        columns["limits"] = prepared.limits
         columns["blocked"] = Blocked.NO_BUT_LIMITED.value
     if prepared.made_by is not None:
         columns |= prepared.made_by
@@ -258,7 +262,8 @@ def _job(rows: QuerySet[Job], prepared: PreparedJob, columns: dict[str, Any]) ->
     Columns that the database computed are deferred: they are read when they are first used,
     so that a dispatch costs no second statement.
     """
-    return db.inserted(rows, columns | prepared.values)
+    decoded = {name: prepared.values[name] for name in TEXTS}
+    return db.inserted(rows, columns | decoded)
 
 
 @contextmanager

@@ -160,6 +160,7 @@ class PreparedJob:
     """A checked spec, ready to be stored."""
 
     # By column. A stored option that was not given, and has no default in the task, is absent.
+    # "limits" is JSON text or None: text is immutable, so the jobs of a series can share it.
     values: dict[str, Any]
     # The JSON of args and kwargs, as it goes into the row.
     texts: dict[str, str]
@@ -195,6 +196,12 @@ class PreparedJob:
         """The value or expression for the column of that name."""
         when = self.expires
         return db.DatabaseNow(when) if isinstance(when, timedelta) else when
+
+    @property
+    def limits(self) -> list[dict[str, Any]] | None:
+        """The value for the column of that name, as a new list."""
+        text = self.values["limits"]
+        return None if text is None else json.loads(text)
 
     @property
     def is_one_row(self) -> bool:
@@ -385,7 +392,10 @@ def _limits(
     if not (keys or rates or queue_rates):
         return _NO_LIMITS, False
     limits = [*map(Limit.of, keys), *map(Limit.of, rates), *queue_rates]
-    return limit_columns(limits), bool(keys) and keys[0].supersedes
+    columns = limit_columns(limits)
+    if columns["limits"] is not None:
+        columns["limits"] = json.dumps(columns["limits"])
+    return columns, bool(keys) and keys[0].supersedes
 
 
 def when_due(

@@ -22,8 +22,16 @@ from django_leasequeue.tasks.job_spec import (
 from django_leasequeue.tasks.options import TaskOptions
 
 # The jobs of a series share values of these types only. Any other type counts as mutable.
-_IMMUTABLE_TYPES = frozenset(
-    {NoneType, bool, int, float, str, datetime, timedelta, Inherit, Dedup, Group}
+_IMMUTABLE_TYPES = (
+    NoneType,
+    int,
+    float,
+    str,
+    datetime,
+    timedelta,
+    Inherit,
+    Dedup,
+    Group,
 )
 _get_fields = attrgetter(*PreparedJob.__dataclass_fields__)
 
@@ -114,4 +122,5 @@ def _can_share(spec: JobSpec, task: TaskOptions, prepared: PreparedJob) -> bool:
     if task.has_keys_from_arguments:
         return False
     columns = prepared.values | {"args": None, "kwargs": None}  # Each job has its own.
-    return _IMMUTABLE_TYPES.issuperset(map(type, (*spec[3:], *columns.values())))
+    values = (*spec[3:], *columns.values())
+    return all(isinstance(value, _IMMUTABLE_TYPES) for value in values)

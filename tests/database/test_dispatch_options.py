@@ -93,3 +93,13 @@ def test_jobs_of_a_batch_share_no_list_or_dict(option, settings):
         if isinstance(value, (list, dict)):
             assert value is not getattr(spec, name, None), name
             assert first is second or value is not getattr(second, name), name
+
+
+@pytest.mark.parametrize("expires", [None, 60], ids=["by column", "by row"])
+def test_each_job_of_a_series_has_its_own_limits(expires, settings):
+    settings.LEASEQUEUE = {"QUEUES": {"t0": {"RATE": {"limit": 5, "per": 1}}}}
+    spec = add.using(queue="t0", expires=expires).spec(1, 2)
+    first, second = (job for job, _ in Job.objects.dispatch_many([spec, spec]))
+    assert first.limits == row(first)["limits"] == row(second)["limits"]
+    first.limits[0]["limit"] = 6
+    assert second.limits == row(second)["limits"]

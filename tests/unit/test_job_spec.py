@@ -2,6 +2,7 @@
 
 import dataclasses
 import datetime as dt
+import enum
 import uuid
 from decimal import Decimal
 
@@ -358,3 +359,12 @@ def test_a_batch_refuses_a_wrong_spec_after_a_similar_one(wrong):
 def test_a_function_for_the_dedup_id_cant_change_the_arguments():
     options = dataclasses.replace(add.options, dedup=lambda a, b: a.pop())
     assert prepare_job(type(add)(options).spec(["k"], 2)).values["args"] == [["k"], 2]
+
+
+def test_queue_rates_and_enum_options_do_not_split_a_series(settings):
+    settings.LEASEQUEUE = {"QUEUES": {"mail": {"RATE": {"limit": 5, "per": 1}}}}
+    queue = enum.StrEnum("Queue", ["MAIL"]).MAIL
+    priority = enum.IntEnum("Priority", ["HIGH"]).HIGH
+    bound = add.using(queue=queue, priority=priority)
+    [series] = prepare_batch([bound.spec(1, 2), bound.spec(3, 4)])[1]
+    assert series.args == ["[1,2]", "[3,4]"]
