@@ -196,7 +196,7 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
         """Dispatch an extra job for each of these schedules now, even for paused ones.
 
         `args`, `kwargs`: each replaces the schedule's own, for this job alone. `by`: who runs
-        them, kept in the job's `meta["run_by"]`. Returns one Dispatch each, in order of their
+        them, kept in the job's `meta["count_runs_per_file"]`. Returns one Dispatch each, in order of their
         names. If the last job of a schedule has not finished, the Dispatch has that job, unless
         the schedule's overlap is "allow". Raises the same errors as a dispatch, in which case
         nothing is stored.

@@ -1,4 +1,4 @@
-"""Actions on jobs as a browser asks for them, and what their pages say."""
+"""Helpers that submit admin actions on jobs and parse the resulting pages."""
 
 import re
 
@@ -12,54 +12,55 @@ from tests.support.factories import JobFactory
 STATES = ("pending", "leased", "succeeded", "failed", "cancelled")
 
 
-def one_of_each():
-    """Return a job in each state, by the state."""
+def create_job_per_state():
+    """Create one job in each state and return a dict of state to job."""
     return {
         state: JobFactory(**({} if state == "pending" else {state: True}))
         for state in STATES
     }
 
 
-def asked(client, action, *jobs, url=JOBS, **more):
-    """Choose an action of the list; return the page that asks."""
+def request_action(client, action, *jobs, url=JOBS, **extra):
+    """Submit a changelist action and return the HTML of its confirmation page."""
     data = {"action": action, "index": "0", "_selected_action": [j.pk for j in jobs]}
-    response = client.post(url, {**data, **more})
+    response = client.post(url, {**data, **extra})
     assert response.status_code == 200, response
     return response.content.decode()
 
 
-def fields(html):
-    """Return what the page's form would send."""
+def hidden_fields(html):
+    """Return the hidden fields of the confirmation form as a dict."""
     form = html[html.index("leasequeue-confirm") :]
     return dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', form))
 
 
-def confirmed(client, html, url=JOBS):
-    """Press the button; return the page that follows."""
+def confirm_action(client, html, url=JOBS):
+    """Submit the confirmation form and return the HTML of the next page."""
     assert '<input type="submit"' in html
-    return client.post(url, fields(html), follow=True).content.decode()
+    return client.post(url, hidden_fields(html), follow=True).content.decode()
 
 
-def done(client, action, *jobs, **more):
-    return confirmed(client, asked(client, action, *jobs, **more))
+def perform_action(client, action, *jobs, **extra):
+    """Submit an action, confirm it and return the HTML of the next page."""
+    return confirm_action(client, request_action(client, action, *jobs, **extra))
 
 
-def table(html):
-    """Return the rows of the page that asks, as texts."""
+def confirmation_rows(html):
+    """Return the cell texts of each row in the confirmation page's table."""
     body = html[html.index("leasequeue-confirm") :]
     rows = re.findall(r"<tr><td>(.*?)</td><td>(.*?)</td><td>(.*?)</td></tr>", body)
     return [[re.sub(r"<[^>]+>", "", cell) for cell in row] for row in rows]
 
 
-def states():
+def job_statuses():
     return list(Job.objects.order_by("pk").values_list("status", flat=True))
 
 
-def logged():
-    # Their ids are texts there.
+def log_entries():
+    # LogEntry stores object_id as a string.
     entries = LogEntry.objects.values_list("object_id", "change_message")
     return sorted((int(pk), text) for pk, text in entries)
 
 
-def allow(user, *names):
+def grant_permissions(user, *names):
     user.user_permissions.add(*Permission.objects.filter(codename__in=names))

@@ -1,14 +1,16 @@
-"""Who looks at the admin."""
+"""Fixtures for the admin tests."""
 
 import pytest
 
-from tests.admin.actions import allow
+from tests.admin.actions import grant_permissions
 
 
 @pytest.fixture
 def user(client, django_user_model):
-    """Log a member of the staff in, who may look, and do what the test adds."""
-    made = django_user_model.objects.create_user("ann", password="x", is_staff=True)
-    client.force_login(made)
-    allow(made, "view_job")
-    return made
+    """Log in a staff user who has only the view_job permission."""
+    staff_user = django_user_model.objects.create_user(
+        "ann", password="x", is_staff=True
+    )
+    client.force_login(staff_user)
+    grant_permissions(staff_user, "view_job")
+    return staff_user

@@ -1,4 +1,4 @@
-"""What the tests of the admin look at, and how."""
+"""URLs and helpers for fetching and parsing admin pages."""
 
 import re
 import sys
@@ -18,48 +18,48 @@ WORKERS = "/admin/leasequeue/worker/"
 NOON = datetime(2026, 7, 1, 12, 0, 7, tzinfo=UTC)
 
 
-def limit_figures(monkeypatch, **limits):
-    """Lower bounds of monitoring, such as MOST_QUEUES, in each of its modules that has them."""
+def patch_monitoring_limits(monkeypatch, **limits):
+    """Override limit constants in every monitoring module that has them."""
     for name, module in list(sys.modules.items()):
         if name.startswith("django_leasequeue.monitoring."):
-            for bound, value in limits.items():
-                if hasattr(module, bound):
-                    monkeypatch.setattr(module, bound, value)
+            for limit_name, value in limits.items():
+                if hasattr(module, limit_name):
+                    monkeypatch.setattr(module, limit_name, value)
 
 
-def one_step(monkeypatch, jobs=2):
-    """Let the time of a search be up after so many jobs."""
+def limit_search_to_one_batch(monkeypatch, jobs=2):
+    """Make a search time out after one batch of `jobs` jobs."""
     monkeypatch.setattr(search, "STEP", jobs)
     monkeypatch.setattr(job_search, "SECONDS", 0)
 
 
-def step_of(job, **values):
-    usual = {"round": job.round, "result": 1, "seconds": 0.25, "attempt": 1}
-    Step.objects.create(job=job, recorded_at=DatabaseNow(), **{**usual, **values})
+def create_step(job, **values):
+    defaults = {"round": job.round, "result": 1, "seconds": 0.25, "attempt": 1}
+    Step.objects.create(job=job, recorded_at=DatabaseNow(), **{**defaults, **values})
 
 
 def page(client, url, status=200):
-    """Return the HTML of a page, without the places where a name may break."""
+    """Fetch a page and return its HTML with the <wbr> tags removed."""
     response = client.get(url)
     assert response.status_code == status, response
     return response.content.decode().replace("<wbr>", "")
 
 
-def page_of(client, job):
+def get_job_page(client, job):
     return page(client, f"{JOBS}{job.pk}/change/")
 
 
-def listed(client, query=""):
-    """Return the ids of the listed jobs, in order."""
+def listed_ids(client, query=""):
+    """Return the ids of the jobs in the changelist, in display order."""
     return [job.pk for job in client.get(JOBS + query).context["cl"].result_list]
 
 
-def found(client, text):
+def search_results(client, text):
     return client.get(JOBS, {"q": text}).context["cl"].result_list
 
 
-def line_of(html, name):
-    """Return the text of a field of a page, alone on its line or one of several."""
+def field_text(html, name):
+    """Return the text of a read-only field, whether or not it shares its form row."""
     start = rf'(?:fieldBox|form-row) field-{name}">'
     match = re.search(
         rf'{start}.*?<div class="readonly">(.*?)</div>\s*</div>', html, re.S
@@ -67,8 +67,8 @@ def line_of(html, name):
     return " ".join(re.sub(r"<[^>]+>", " ", match[1]).split())
 
 
-def statements(client, url):
-    """Return what a page asks the database, once content types are cached."""
+def page_queries(client, url):
+    """Return the SQL queries that a page runs once content types are cached."""
     page(client, url)
     with CaptureQueriesContext(connection) as captured:
         page(client, url)

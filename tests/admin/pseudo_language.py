@@ -1,6 +1,6 @@
-"""A language in which each text that is marked for translation is put in brackets.
+"""A pseudo-language that wraps every translatable string in brackets.
 
-What a page shows outside of them is either data or a text that is not marked.
+Any text outside the brackets is either data or not marked for translation.
 """
 
 import contextlib
@@ -11,19 +11,19 @@ from unittest.mock import patch
 
 from django.utils.translation import trans_real
 
-INNERMOST = re.compile(r"⟦[^⟦⟧]*⟧")
-SPOKEN = ("alt", "aria-label", "placeholder", "title", "data-label")
-# What the dashboard's script says.
-SPOKEN += tuple(
+INNERMOST_BRACKETS = re.compile(r"⟦[^⟦⟧]*⟧")
+TEXT_ATTRIBUTES = ("alt", "aria-label", "placeholder", "title", "data-label")
+# These attributes hold the messages that the dashboard's JavaScript displays.
+TEXT_ATTRIBUTES += tuple(
     f"data-{name}" for name in ("refused", "start", "stop", "stopped", "unreachable")
 )
 
 
-class Bracketed(gettext.NullTranslations):
-    """Every text there is, translated."""
+class BracketTranslations(gettext.NullTranslations):
+    """A translation catalog that wraps every message in brackets."""
 
     def gettext(self, message):
-        # What stands before the mark is the context of pgettext.
+        # Drop the context prefix that pgettext() puts before the separator.
         return f"⟦{message.rpartition(trans_real.CONTEXT_SEPARATOR)[2]}⟧"
 
     def ngettext(self, msgid1, msgid2, n):
@@ -36,9 +36,9 @@ class Bracketed(gettext.NullTranslations):
 
 
 @contextlib.contextmanager
-def spoken():
-    """Have this thread speak that language, whichever the admin changes back to."""
-    language = Bracketed()
+def use_pseudo_language():
+    """Use the pseudo-language in this thread, even if the admin switches language."""
+    language = BracketTranslations()
     with (
         patch.object(trans_real, "translation", lambda code: language),
         patch.object(trans_real, "_default", language),
@@ -50,40 +50,45 @@ def spoken():
             trans_real.deactivate()
 
 
-def unmarked(html):
-    """Return the texts of a page, or parts of them, that stand in no brackets."""
-    texts = _Texts()
-    # A number that is a link does not end its sentence.
+def untranslated_strings(html):
+    """Return the text fragments of a page that are outside any brackets."""
+    texts = _VisibleTextParser()
+    # Unwrap linked numbers so that the link doesn't split the surrounding sentence.
     html = re.sub(r'<a href="[^"]*">([\d,]+)</a>', r"\1", html)
     texts.feed(html.replace("<wbr>", ""))
-    return list(filter(None, map(_outside, texts.found)))
+    return list(filter(None, map(_text_outside_brackets, texts.fragments)))
 
 
-def _outside(text):
-    shorter = None
-    while shorter != text:
-        shorter, text = text, INNERMOST.sub("", text)
+def _text_outside_brackets(text):
+    previous = None
+    while previous != text:
+        previous, text = text, INNERMOST_BRACKETS.sub("", text)
     return text.strip() if re.search(r"[^\W\d_]", text) else ""
 
 
-class _Texts(HTMLParser):
-    """Collects what a reader sees, or hears: no scripts, no names of fields."""
+class _VisibleTextParser(HTMLParser):
+    """An HTML parser that collects text that users see or screen readers announce.
+
+    Scripts, styles and the names of form fields are skipped.
+    """
 
     def __init__(self):
         super().__init__()
-        self.found = []
-        self._silent = False
+        self.fragments = []
+        self._in_script_or_style = False
 
     def handle_starttag(self, tag, attrs):
-        given = dict(attrs)
-        self._silent = tag in ("script", "style")
-        self.found += [given[name] for name in SPOKEN if given.get(name)]
-        if tag == "input" and given.get("type") in ("submit", "button", "reset"):
-            self.found.append(given.get("value") or "")
+        attributes = dict(attrs)
+        self._in_script_or_style = tag in ("script", "style")
+        self.fragments += [
+            attributes[name] for name in TEXT_ATTRIBUTES if attributes.get(name)
+        ]
+        if tag == "input" and attributes.get("type") in ("submit", "button", "reset"):
+            self.fragments.append(attributes.get("value") or "")
 
     def handle_endtag(self, tag):
-        self._silent = False
+        self._in_script_or_style = False
 
     def handle_data(self, data):
-        if not self._silent:
-            self.found.append(data)
+        if not self._in_script_or_style:
+            self.fragments.append(data)

@@ -1,4 +1,4 @@
-"""The admin as a whole: it only looks, it escapes, and it works in any project."""
+"""General admin tests: read-only pages, HTML escaping and project setups."""
 
 import re
 from datetime import timedelta
@@ -20,12 +20,12 @@ from tests.admin.pages import (
     JOBS,
     QUEUES,
     WORKERS,
-    found,
-    line_of,
-    listed,
+    field_text,
+    get_job_page,
+    listed_ids,
     page,
-    page_of,
-    statements,
+    page_queries,
+    search_results,
 )
 from tests.support.factories import JobFactory, make_worker
 from tests.support.helpers import failing
@@ -33,14 +33,18 @@ from tests.support.processes import ROOT
 from tests.support.scheduling import a_schedule
 
 MARKUP = "<script>alert('&')</script>"
-backstage = admin.AdminSite(name="backstage")
-backstage.register(Job, JobAdmin)
-backstage.register(Worker, WorkerAdmin)
-urlpatterns = [path("back/", backstage.urls), path("admin/", admin.site.urls)]
+custom_site = admin.AdminSite(name="backstage")
+custom_site.register(Job, JobAdmin)
+custom_site.register(Worker, WorkerAdmin)
+urlpatterns = [path("back/", custom_site.urls), path("admin/", admin.site.urls)]
 
 
-def test_templates_include_none_but_our_own():
-    """Another theme's have contexts of their own; that they can be extended is promised."""
+def test_templates_include_only_own_templates():
+    """Templates include only other templates of this package.
+
+    A third-party theme's templates may need a different context. They are only
+    guaranteed to be extendable.
+    """
     included = {
         name
         for file in (ROOT / "django_leasequeue/templates").rglob("*.html")
@@ -52,11 +56,11 @@ def test_templates_include_none_but_our_own():
     } == set()
 
 
-# --- Safety
+# --- Security
 
 
-def test_markup_is_text(admin_client):
-    """Case 180: whatever a job holds is shown as text, on every page."""
+def test_markup_is_escaped(admin_client):
+    """Every page escapes the values stored in a job."""
     long = MARKUP * 4
     job = JobFactory(
         failed=True,
@@ -110,11 +114,11 @@ def test_markup_is_text(admin_client):
     ):
         html = admin_client.get(url, follow=True).content.decode()
         assert "<script>alert" not in html, url
-    assert "&lt;script&gt;alert(&#x27;&amp;&#x27;)" in page_of(admin_client, job)
+    assert "&lt;script&gt;alert(&#x27;&amp;&#x27;)" in get_job_page(admin_client, job)
 
 
-def test_nothing_that_a_strict_content_security_policy_refuses(admin_client):
-    """No script or style inside the page, no handler in an attribute."""
+def test_pages_work_with_strict_content_security_policy(admin_client):
+    """Pages have no inline scripts, styles or event handler attributes."""
     job = JobFactory(failed=True, errors=[{"traceback": "a"}])
     worker = make_worker()
     Queue.objects.pause("mail")
@@ -133,25 +137,25 @@ def test_nothing_that_a_strict_content_security_policy_refuses(admin_client):
         assert not re.search(r"<style|\sstyle=|\son[a-z]+=|javascript:", html), url
 
 
-def test_no_user_changes_anything(admin_client):
-    """Not even a superuser: jobs are made by dispatches and changed by workers."""
+def test_jobs_and_workers_are_read_only(admin_client):
+    """Even a superuser can't add, edit or delete jobs and workers through Django's forms."""
     job, worker = JobFactory(), make_worker()
     for url, pk in ((JOBS, job.pk), (WORKERS, worker.pk)):
         html = page(admin_client, url)
         assert f"{url}add/" not in html and "delete_selected" not in html
         assert "deletelink" not in page(admin_client, f"{url}{pk}/change/")
-        for address in (f"{url}add/", f"{url}{pk}/delete/"):
-            assert admin_client.get(address).status_code == 403
-            assert admin_client.post(address, {"post": "yes"}).status_code == 403
+        for form_url in (f"{url}add/", f"{url}{pk}/delete/"):
+            assert admin_client.get(form_url).status_code == 403
+            assert admin_client.post(form_url, {"post": "yes"}).status_code == 403
         posted = admin_client.post(f"{url}{pk}/change/", {"queue": "x", "_save": "1"})
         assert posted.status_code == 403
-        ticked = {"action": "delete_selected", "_selected_action": pk}
-        admin_client.post(url, ticked)
+        action_data = {"action": "delete_selected", "_selected_action": pk}
+        admin_client.post(url, action_data)
     assert (Job.objects.count(), Worker.objects.count()) == (1, 1)
 
 
 def test_permissions(client, django_user_model):
-    """Staff need the view permission; other visitors have to log in first."""
+    """Staff users need the view permission; anonymous users are sent to the login page."""
     job = JobFactory()
     urls = (JOBS, f"{JOBS}{job.pk}/change/", WORKERS)
     for url in urls:
@@ -167,41 +171,41 @@ def test_permissions(client, django_user_model):
 # --- Workers
 
 
-def test_workers(admin_client):
-    """What each takes, since when, and when it was last seen."""
+def test_worker_list_and_detail_page(admin_client):
+    """The pages show a worker's queues and tasks, its uptime and when it was last seen."""
     worker = make_worker(last_seen_at=DatabaseNow(-121))
     html = page(admin_client, WORKERS)
     for text in ("host:7:abc", "mail, *", "2 minutes</time>", "2 hours</time>"):
         assert text in html
     html = page(admin_client, f"{WORKERS}{worker.pk}/change/")
-    assert line_of(html, "tasks") == "[ &quot;tests.tasks.add&quot; ]"
-    assert line_of(html, "pid") == "7"
+    assert field_text(html, "tasks") == "[ &quot;tests.tasks.add&quot; ]"
+    assert field_text(html, "pid") == "7"
 
 
 @pytest.mark.parametrize("queues", [{"a": 1}, [1, None], 7, BrokenJSON("{x")])
-def test_workers_with_odd_queues(admin_client, queues):
-    """A row that another release wrote."""
+def test_worker_list_tolerates_malformed_queues(admin_client, queues):
+    """Another release may have stored the queues in a different format."""
     make_worker(queues=queues)
     page(admin_client, WORKERS)
 
 
-def test_workers_list_takes_the_same_queries_for_any_number(admin_client):
-    """And leaves the long list of tasks where it is."""
+def test_worker_list_query_count_is_constant(admin_client):
+    """The worker list runs a fixed number of queries and defers the large tasks column."""
     make_worker()
-    few = statements(admin_client, WORKERS)
+    few = page_queries(admin_client, WORKERS)
     for number in range(20):
         make_worker(name=f"host:{number}:x")
-    many = statements(admin_client, WORKERS)
+    many = page_queries(admin_client, WORKERS)
     assert len(many) == len(few) == 4
     assert not [sql for sql in many if re.search(r"\btasks\b", sql)]
 
 
-# --- Where it runs
+# --- Project setups
 
 
 @pytest.mark.urls(__name__)
 def test_custom_site(admin_client):
-    """Links stay within the site that the pages are on."""
+    """On a custom AdminSite, links point to that site rather than to /admin/."""
     job = JobFactory(queue="mail")
     for url in ("/back/leasequeue/job/", "/back/leasequeue/worker/"):
         html = page(admin_client, url)
@@ -211,7 +215,7 @@ def test_custom_site(admin_client):
     assert '"/back/leasequeue/job/' in html
 
 
-class JobsInOther:
+class OtherDatabaseRouter:
     def db_for_read(self, model, **hints):
         return "other" if model._meta.app_label == "leasequeue" else None
 
@@ -219,19 +223,19 @@ class JobsInOther:
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_jobs_of_another_database(admin_client, settings):
-    """Case 184: everything is read where the router keeps the jobs."""
+def test_jobs_in_routed_database(admin_client, settings):
+    """The admin reads jobs from the database that the router selects."""
     JobFactory()
     job = JobFactory(using="other", queue="elsewhere", dedup_id="only-there")
-    settings.DATABASE_ROUTERS = [JobsInOther()]
-    assert listed(admin_client) == [job.pk]
-    assert list(found(admin_client, "only-there")) == [job]
+    settings.DATABASE_ROUTERS = [OtherDatabaseRouter()]
+    assert listed_ids(admin_client) == [job.pk]
+    assert list(search_results(admin_client, "only-there")) == [job]
     assert "?queue=elsewhere" in page(admin_client, JOBS)
-    assert line_of(page_of(admin_client, job), "queue_link") == "elsewhere"
+    assert field_text(get_job_page(admin_client, job), "queue_link") == "elsewhere"
 
 
-def test_schema_behind_the_code(admin_client, caplog):
-    """Case 188: Django's page about it, and the database's own words in the log."""
+def test_missing_column_shows_database_error_page(admin_client, caplog):
+    """An outdated schema shows Django's database error page and logs the error."""
     error = ProgrammingError("no such column: leasequeue_job.shiny")
     with failing(error, times=2, match="leasequeue_job"):
         response = admin_client.get(JOBS, follow=True)
@@ -240,18 +244,17 @@ def test_schema_behind_the_code(admin_client, caplog):
     assert "no such column" in caplog.text
 
 
-def test_style_sheet_is_in_the_package():
-    """The page links to a file that collectstatic finds."""
+def test_stylesheet_is_found_by_staticfiles():
     from django.contrib.staticfiles.finders import AppDirectoriesFinder
 
     assert AppDirectoriesFinder().find("leasequeue/admin.css")
 
 
-# --- Size
+# --- Large tables
 
 
-def test_173_no_form_loads_a_related_table(admin_client):
-    """Case 173: no page has a box to choose a row of another table in."""
+def test_no_form_loads_related_table(admin_client):
+    """No form has a select widget that lists the rows of another table."""
     job = JobFactory(failed=True)
     make_worker()
     Queue.objects.pause("mail")
@@ -259,14 +262,17 @@ def test_173_no_form_loads_a_related_table(admin_client):
     for model in (Job, Queue, Schedule, Worker):
         url = f"/admin/leasequeue/{model._meta.model_name}/"
         pk = quote(model.objects.values_list("pk", flat=True)[0])
-        for address in (f"{url}{pk}/change/", f"{url}add/"):
-            response = admin_client.get(address)
+        for form_url in (f"{url}{pk}/change/", f"{url}add/"):
+            response = admin_client.get(form_url)
             if response.status_code == 403:
-                continue  # no user may add one
+                continue  # This model can't be added.
             fields = response.context["adminform"].form.fields.values()
-            assert not [one for one in fields if isinstance(one, ModelChoiceField)]
-            # Of a schedule's few words one is chosen from a list.
-            # The suggested tasks, which have no end tags, come from the code.
+            assert not [
+                field for field in fields if isinstance(field, ModelChoiceField)
+            ]
+            # Only the schedule form has select widgets, each with a few fixed choices.
+            # Its task suggestions come from the code and aren't counted, as they have
+            # no closing tag.
             options = response.content.decode().count("</option>")
             assert options == 0 or (model is Schedule and options < 15)
     pages = [
@@ -276,13 +282,13 @@ def test_173_no_form_loads_a_related_table(admin_client):
         ),
         "/admin/leasequeue/schedule/add/",
     ]
-    before = [len(statements(admin_client, url)) for url in pages]
+    before = [len(page_queries(admin_client, url)) for url in pages]
     for number in range(15):
         tick = DatabaseNow(timedelta(hours=number))
         JobFactory(schedule=schedule.name, tick=tick)
     for number in range(5):
         make_worker(name=f"w{number}")
         a_schedule(name=f"s{number}")
-    assert [len(statements(admin_client, url)) for url in pages] == before
-    shown = page(admin_client, pages[1])
-    assert shown.count("/leasequeue/job/") < 15
+    assert [len(page_queries(admin_client, url)) for url in pages] == before
+    html = page(admin_client, pages[1])
+    assert html.count("/leasequeue/job/") < 15

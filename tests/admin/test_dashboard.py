@@ -1,4 +1,4 @@
-"""The dashboard: what it says, who sees it and may pause, what it costs."""
+"""Tests for the dashboard: content, permissions, pausing queues and query counts."""
 
 import json
 import re
@@ -22,15 +22,15 @@ from django_leasequeue.monitoring import current, run_counts
 from django_leasequeue.monitoring.trends import whole_minute
 from django_leasequeue.states import Blocked
 from django_leasequeue.views import MetricsView
-from tests.admin.pages import JOBS, QUEUES, WORKERS, page, statements
+from tests.admin.pages import JOBS, QUEUES, WORKERS, page, page_queries
 from tests.support.factories import JobFactory, make_worker
 
 DASHBOARD = f"{JOBS}dashboard/"
 REGION = f"{DASHBOARD}?region"
 MARKUP = "<script>alert('&')</script>"
-backstage = admin.AdminSite(name="backstage")
-backstage.register(Job, JobAdmin)
-urlpatterns = [path("back/", backstage.urls), path("admin/", admin.site.urls)]
+custom_site = admin.AdminSite(name="backstage")
+custom_site.register(Job, JobAdmin)
+urlpatterns = [path("back/", custom_site.urls), path("admin/", admin.site.urls)]
 
 
 def make_schedule(name="nightly", **values):
@@ -49,41 +49,43 @@ def make_schedule(name="nightly", **values):
     )
 
 
-def rows(html, section):
-    """Return the texts of the rows of a section's table."""
+def section_rows(html, section):
+    """Return the text of each table row in a dashboard section."""
     part = html.partition(f'<h2 id="leasequeue-{section}"')[2].partition("</section>")[
         0
     ]
-    found = re.findall(r"<tr>(.*?)</tr>", part.partition("<tbody>")[2], re.S)
-    return [" ".join(re.sub(r"<[^>]+>", " ", row).split()) for row in found]
+    matches = re.findall(r"<tr>(.*?)</tr>", part.partition("<tbody>")[2], re.S)
+    return [" ".join(re.sub(r"<[^>]+>", " ", row).split()) for row in matches]
 
 
-def tiles(html):
-    found = re.findall(r"<dt>(.*?)</dt><dd>(.*?)</dd>", html)
-    return {label: strip_tags(value) for label, value in found}
+def summary_tiles(html):
+    matches = re.findall(r"<dt>(.*?)</dt><dd>(.*?)</dd>", html)
+    return {label: strip_tags(value) for label, value in matches}
 
 
-def post(client, verb, queue, **more):
+def post(client, verb, queue, **extra):
     data = {"verb": verb, "queue": queue}
-    return client.post(DASHBOARD, data, **more)
+    return client.post(DASHBOARD, data, **extra)
 
 
 @pytest.fixture
 def user(client, django_user_model):
-    """Log a member of the staff in, who may do what the test adds."""
-    made = django_user_model.objects.create_user("ann", password="x", is_staff=True)
-    client.force_login(made)
+    """Log in a staff user and return a function that grants them permissions."""
+    staff_user = django_user_model.objects.create_user(
+        "ann", password="x", is_staff=True
+    )
+    client.force_login(staff_user)
 
     def may(*names):
-        made.user_permissions.add(*Permission.objects.filter(codename__in=names))
+        staff_user.user_permissions.add(*Permission.objects.filter(codename__in=names))
 
     return may
 
 
-# --- What it says
+# --- Content
 
 
-def test_nothing_yet(admin_client):
+def test_empty_dashboard(admin_client):
     html = page(admin_client, DASHBOARD)
     for text in (
         "There are no pending or running jobs, and no paused queues.",
@@ -94,13 +96,13 @@ def test_nothing_yet(admin_client):
         "All times are in America/St_Johns.",
     ):
         assert text in html
-    assert tiles(html)["Ready"] == tiles(html)["Live workers"] == "0"
+    assert summary_tiles(html)["Ready"] == summary_tiles(html)["Live workers"] == "0"
     assert "leasequeue-well" not in html
     make_worker()
     assert "leasequeue-well" in page(admin_client, DASHBOARD)
 
 
-def test_queues(admin_client):
+def test_queue_table_and_summary_tiles(admin_client):
     JobFactory.create_batch(2, queue="mail", run_at=DatabaseNow(-121))
     JobFactory(queue="mail", scheduled=True)
     JobFactory(queue="mail", blocked=1, concurrency_key="a")
@@ -109,12 +111,12 @@ def test_queues(admin_client):
     Queue.objects.pause("post", by="ann", reason="Out of stamps.")
     make_worker(queues=["mail"])
     html = page(admin_client, DASHBOARD)
-    mail, post = rows(html, "queues")
+    mail, post = section_rows(html, "queues")
     assert mail == "mail 2 2 minutes 3 1 1 1 open Pause"
     assert re.fullmatch(
         r"post - - 1 0 0 0 paused by ann, \S+ \S+ \S+: Out of stamps. Resume", post
     )
-    assert tiles(html) == {
+    assert summary_tiles(html) == {
         "Ready": "2",
         "Oldest ready": "2 minutes",
         "Blocked": "1",
@@ -124,14 +126,14 @@ def test_queues(admin_client):
     }
 
 
-def test_each_number_leads_to_what_it_counts(admin_client):
+def test_each_count_links_to_matching_jobs(admin_client):
     before = whole_minute(database_now("default")) - timedelta(minutes=2)
     JobFactory(succeeded=True, created_at=before, finished_at=before)
     JobFactory(
         succeeded=True, created_at=DatabaseNow(9000), finished_at=DatabaseNow(9000)
     )
     Tally.objects.create(minute=before, succeeded=1, dispatched=1)
-    # No worker has counted this minute yet.
+    # This job finished in a minute that has no Tally row yet.
     JobFactory(
         succeeded=True,
         created_at=DatabaseNow(9000),
@@ -161,7 +163,7 @@ def test_each_number_leads_to_what_it_counts(admin_client):
         assert len(listed.result_list) == int(count), url
 
 
-def test_a_warning_leads_to_its_jobs(admin_client):
+def test_warning_links_to_affected_jobs(admin_client):
     make_worker(name="killed", last_seen_at=DatabaseNow(-100))
     job = JobFactory(leased=True, worker="killed")
     JobFactory(leased=True, worker="other")
@@ -170,7 +172,7 @@ def test_a_warning_leads_to_its_jobs(admin_client):
     assert list(admin_client.get(unescape(url)).context["cl"].result_list) == [job]
 
 
-def test_a_workers_page_begins_with_its_jobs(client, user):
+def test_worker_page_lists_running_jobs_first(client, user):
     url = f"{WORKERS}{make_worker(name='a').pk}/change/"
     job = JobFactory(leased=True, worker="a", last_attempted_at=DatabaseNow(-5340))
     JobFactory(leased=True, worker="b")
@@ -179,28 +181,30 @@ def test_a_workers_page_begins_with_its_jobs(client, user):
     assert "Running jobs" not in page(client, url)
     user("view_job")
     html = page(client, url).partition("field-name")[0]
-    assert rows(html, "runs") == [f"{job.pk} tests.tasks.add default 1 h 29 min"]
+    assert section_rows(html, "runs") == [
+        f"{job.pk} tests.tasks.add default 1 h 29 min"
+    ]
 
 
-def test_what_is_wrong_comes_first(admin_client):
+def test_problems_are_listed_first(admin_client):
     JobFactory(queue="mail")
     make_schedule(next_tick=DatabaseNow(-961))
     html = page(admin_client, DASHBOARD)
     problems = html.partition('class="leasequeue-problems"')[2].partition("</ul>")[0]
     assert "has ready jobs, but no live worker serves it." in problems
     assert "its tick is overdue by 16 minutes" in problems
-    assert rows(html, "queues")[0].endswith("no worker Pause")
+    assert section_rows(html, "queues")[0].endswith("no worker Pause")
     assert "leasequeue-well" not in html
 
 
-def test_workers_and_what_they_run(admin_client):
-    """Those that were not seen come first, also one without a row that still has a job."""
+def test_worker_table_shows_running_jobs(admin_client):
+    """Unresponsive workers come first, including one that has a job but no Worker row."""
     make_worker(name="a", queues=["mail"])
     make_worker(name="b", queues=["*"], last_seen_at=DatabaseNow(-181))
     job = JobFactory(leased=True, worker="a", last_attempted_at=DatabaseNow(-121))
     JobFactory.create_batch(5, leased=True, worker="a")
     lost = JobFactory(expired=True, worker="z")
-    gone, silent, live = rows(page(admin_client, DASHBOARD), "workers")
+    gone, silent, live = section_rows(page(admin_client, DASHBOARD), "workers")
     assert gone.startswith(f"z no longer listed - - {lost.pk} tests.tasks.add for ")
     assert gone.endswith("lease expired")
     assert silent == "b dead or unreachable 3 minutes ago * -"
@@ -210,8 +214,11 @@ def test_workers_and_what_they_run(admin_client):
     assert live.endswith("and 1 more")
 
 
-def test_failures(admin_client):
-    """By queue and task, with the newest; its message is not told, since it may quote."""
+def test_failure_table(admin_client):
+    """Failures are grouped by queue and task and show the latest failed job.
+
+    The error message is omitted because it may contain job arguments.
+    """
     JobFactory.create_batch(2, queue="mail", failed=True)
     last = JobFactory(queue="mail", failed=True, finished_at=DatabaseNow(60))
     other = JobFactory(
@@ -219,51 +226,53 @@ def test_failures(admin_client):
     )
     JobFactory(task="old", failed=True, finished_at=DatabaseNow(-4000))
     html = page(admin_client, DASHBOARD)
-    assert rows(html, "failures") == [
+    assert section_rows(html, "failures") == [
         f"tests.tasks.add mail 3 {last.pk} builtins.ValueError 0 seconds ago",
         f"tests.tasks.add post 1 {other.pk} 3 minutes ago",
     ]
     assert "as asked" not in html
-    assert tiles(html)["Failed in the last hour"] == "4"
+    assert summary_tiles(html)["Failed in the last hour"] == "4"
 
 
 def test_wait_and_run_times(admin_client):
-    """The task that ran longest comes first. It has not run in the last hour."""
+    """The slowest task comes first, even if it hasn't run in the last hour."""
     slow, quick = run_counts.RunStats(), run_counts.RunStats()
     slow.add("succeeded", 2, 200)
     quick.add("succeeded", 20, 0.04)
     run_counts.Report("default", {("default", "slow"): slow}).send()
     RunCount.objects.update(start=DatabaseNow(-9000))
     run_counts.Report("default", {("default", "quick"): quick}).send()
-    assert rows(page(admin_client, DASHBOARD), "times") == [
+    assert section_rows(page(admin_client, DASHBOARD), "times") == [
         "slow - / - - / - 1.8 s / 2.4 s 3 minutes / 5 minutes",
         "quick 20 s / 29 s 62 ms / 96 ms 20 s / 29 s 62 ms / 96 ms",
     ]
 
 
-def test_schedules(admin_client):
-    """Bad ones first."""
+def test_schedule_table(admin_client):
+    """Overdue and broken schedules are listed first."""
     make_schedule()
     make_schedule("idle", paused_at=DatabaseNow(), paused_by="ann", next_tick=None)
     make_schedule("stuck", problem="No such task.", next_tick=DatabaseNow(30))
     make_schedule("late", next_tick=DatabaseNow(-181))
-    late, stuck, nightly, idle = rows(page(admin_client, DASHBOARD), "schedules")
+    late, stuck, nightly, idle = section_rows(
+        page(admin_client, DASHBOARD), "schedules"
+    )
     assert late.startswith("late overdue for 3 minutes every 600 s ")
     assert stuck.startswith("stuck broken No such task. every 600 s ")
     assert nightly.startswith("nightly active every 600 s ")
     assert idle.startswith("idle paused by ann every 600 s - ")
 
 
-def test_a_cron_line_of_another_zone_names_it(admin_client, settings):
+def test_cron_schedule_shows_non_default_time_zone(admin_client, settings):
     line = {"kind": "cron", "expression": "0 7 * * *"}
     make_schedule("abroad", tz="Asia/Tokyo", **line)
     make_schedule("here", tz=settings.TIME_ZONE, **line)
-    abroad, here = rows(page(admin_client, DASHBOARD), "schedules")
+    abroad, here = section_rows(page(admin_client, DASHBOARD), "schedules")
     assert "0 7 * * * Asia/Tokyo" in abroad and settings.TIME_ZONE not in here
 
 
-def test_ids_are_no_amounts(admin_client, settings):
-    """A reader who looks for one finds it as it stands there."""
+def test_ids_have_no_thousand_separator(admin_client, settings):
+    """Ids are displayed unformatted so that users can search for them."""
     settings.USE_THOUSAND_SEPARATOR = True
     JobFactory(pk=1_234_567, leased=True, worker="a")
     JobFactory(pk=1_234_568, failed=True)
@@ -273,7 +282,10 @@ def test_ids_are_no_amounts(admin_client, settings):
 
 
 def test_charts(admin_client):
-    """Of the last hour and day, as SVG and as tables; before a worker has counted they say so."""
+    """The last hour and day are shown as SVG charts and as tables.
+
+    A placeholder is shown until a worker has recorded counts.
+    """
     assert page(admin_client, DASHBOARD).count("No data yet") == 4
     before = whole_minute(database_now("default")) - timedelta(minutes=2)
     Tally.objects.create(minute=before, succeeded=1234, failed=5)
@@ -285,7 +297,7 @@ def test_charts(admin_client):
     assert "Data up to" in html
 
 
-def test_it_says_how_many_it_leaves_out(admin_client, monkeypatch):
+def test_truncated_tables_show_omitted_count(admin_client, monkeypatch):
     monkeypatch.setattr(current, "MOST_QUEUES", 1)
     for name in ("WORKERS", "SCHEDULES", "FAILING"):
         monkeypatch.setattr(dashboard, f"MOST_{name}", 1)
@@ -298,12 +310,11 @@ def test_it_says_how_many_it_leaves_out(admin_client, monkeypatch):
         make_schedule(name)
     html = page(admin_client, DASHBOARD)
     assert html.count("and 2 more") == 4
-    assert rows(html, "queues")[0].startswith("a 2 or more ")
-    assert tiles(html)["Ready"] == "2 or more"
+    assert section_rows(html, "queues")[0].startswith("a 2 or more ")
+    assert summary_tiles(html)["Ready"] == "2 or more"
 
 
-def test_markup_is_text(admin_client):
-    """Case 180."""
+def test_markup_is_escaped(admin_client):
     JobFactory(queue=MARKUP, task=MARKUP, worker=MARKUP, leased=True)
     JobFactory(queue=MARKUP, task=MARKUP * 4, failed=True)
     make_worker(name=MARKUP, queues=[MARKUP])
@@ -312,57 +323,59 @@ def test_markup_is_text(admin_client):
     html = page(admin_client, DASHBOARD)
     assert MARKUP not in html and "alert('&')" not in html
     assert "&lt;script&gt;" in html
-    # Nor does a cut name with its markup get into an attribute.
+    # The HTML of a truncated name must not end up in an attribute either.
     assert not re.search(r'data-key="[^"]*<', html)
 
 
-def test_the_same_as_json(admin_user, rf):
-    """The page and the view for monitoring are of the same figures."""
+def test_metrics_view_returns_dashboard_data(admin_user, rf):
+    """The dashboard and MetricsView are built from the same overview."""
     JobFactory(queue="mail", leased=True, worker="w")
     JobFactory(queue="mail", failed=True)
     Queue.objects.pause("post", by="ann")
     make_schedule()
-    found = monitoring.overview("default").as_dict()
+    overview = monitoring.overview("default").as_dict()
     request = rf.get("/")
     request.user = admin_user
-    assert json.loads(MetricsView.as_view()(request).content).keys() == found.keys()
-    assert found["running"][0]["worker"] == "w"
-    assert found["last_failures"][0]["exception_class"] == "builtins.ValueError"
-    assert found["schedules"][0]["name"] == "nightly"
-    assert {q["name"]: q["paused_by"] for q in found["queues"]} == {
+    assert json.loads(MetricsView.as_view()(request).content).keys() == overview.keys()
+    assert overview["running"][0]["worker"] == "w"
+    assert overview["last_failures"][0]["exception_class"] == "builtins.ValueError"
+    assert overview["schedules"][0]["name"] == "nightly"
+    assert {q["name"]: q["paused_by"] for q in overview["queues"]} == {
         "mail": "",
         "post": "ann",
     }
 
 
-def test_the_region_is_what_changes(admin_client):
-    """The script fetches it, and no more."""
+def test_refresh_region_is_html_fragment(admin_client):
+    """The dashboard's JavaScript fetches only the part of the page that changes."""
     JobFactory(queue="mail")
     html = page(admin_client, REGION)
     assert "<html" not in html and "<script" not in html
-    assert rows(html, "queues") == rows(page(admin_client, DASHBOARD), "queues")
+    assert section_rows(html, "queues") == section_rows(
+        page(admin_client, DASHBOARD), "queues"
+    )
     assert "csrfmiddlewaretoken" in html
     assert f'action="{DASHBOARD}"' in html
 
 
-def test_no_script_and_no_style_within(admin_client):
-    """A strict Content-Security-Policy lets it work."""
+def test_no_inline_scripts_or_styles(admin_client):
+    """The dashboard works under a strict Content-Security-Policy."""
     JobFactory(queue="mail", failed=True)
     html = page(admin_client, DASHBOARD).partition('<div id="content-main">')[2]
     assert not re.search(r"<script|<style|\sstyle=|\son\w+=", html)
 
 
-# --- Where it is
+# --- Navigation
 
 
-def test_links_lead_to_it(admin_client):
+def test_admin_pages_link_to_dashboard(admin_client):
     for url in ("/admin/", "/admin/leasequeue/", JOBS, QUEUES):
         assert f'href="{DASHBOARD}">Dashboard</a>' in page(admin_client, url)
 
 
 @pytest.mark.urls("tests.admin.test_dashboard")
-def test_in_a_site_of_its_own(admin_client):
-    """Which has but the jobs: what it can't show it does not link to."""
+def test_dashboard_on_custom_site(admin_client):
+    """On a site that registers only Job, the dashboard doesn't link to other models."""
     JobFactory(queue="mail", leased=True, worker="w")
     make_worker(name="w")
     make_schedule()
@@ -377,10 +390,10 @@ def test_in_a_site_of_its_own(admin_client):
     assert response["Location"] == "/back/leasequeue/job/dashboard/"
 
 
-# --- Who may
+# --- Permissions
 
 
-def test_who_may_see_it(client, user):
+def test_viewing_requires_view_job_permission(client, user):
     assert Client().get(DASHBOARD).status_code == 302
     assert client.get(DASHBOARD).status_code == 403
     user("view_queue")
@@ -392,7 +405,7 @@ def test_who_may_see_it(client, user):
     assert f'href="{DASHBOARD}"' in page(client, QUEUES)
 
 
-def test_who_may_pause(client, user):
+def test_pausing_requires_pause_queue_permission(client, user):
     JobFactory(queue="mail")
     user("view_job")
     assert post(client, "pause", "mail").status_code == 403
@@ -411,14 +424,16 @@ def test_who_may_pause(client, user):
     assert list(logged) == [("mail", "Paused."), ("mail", "Resumed.")]
 
 
-def test_it_asks_for_the_reason_of_a_pause(admin_client):
-    asked = admin_client.post(DASHBOARD, {"ask": "", "queue": "mail"})
-    assert b'name="reason"' in asked.content and not Queue.objects.exists()
-    admin_client.post(DASHBOARD, dict(asked.context["hidden_fields"], reason="Down."))
+def test_pausing_asks_for_reason(admin_client):
+    response = admin_client.post(DASHBOARD, {"ask": "", "queue": "mail"})
+    assert b'name="reason"' in response.content and not Queue.objects.exists()
+    admin_client.post(
+        DASHBOARD, dict(response.context["hidden_fields"], reason="Down.")
+    )
     assert Queue.objects.paused().get(name="mail").reason == "Down."
 
 
-def test_pausing_alone_shows_nothing(client, user):
+def test_pause_permission_without_view_permission_is_denied(client, user):
     user("pause_queue")
     assert post(client, "pause", "mail").status_code == 403
     assert not Queue.objects.exists()
@@ -428,43 +443,43 @@ def test_pausing_alone_shows_nothing(client, user):
     ("verb", "queue"),
     [("pause", ""), ("pause", "a,b"), ("", "mail"), ("delete", "mail")],
 )
-def test_what_can_not_be_done(admin_client, verb, queue):
+def test_invalid_verb_or_queue_returns_400(admin_client, verb, queue):
     assert post(admin_client, verb, queue).status_code == 400
     assert not Queue.objects.exists()
 
 
-def test_another_sites_form_pauses_nothing(admin_client, admin_user):
-    careful = Client(enforce_csrf_checks=True)
-    careful.force_login(admin_user)
-    assert post(careful, "pause", "mail").status_code == 403
+def test_pausing_requires_csrf_token(admin_client, admin_user):
+    csrf_client = Client(enforce_csrf_checks=True)
+    csrf_client.force_login(admin_user)
+    assert post(csrf_client, "pause", "mail").status_code == 403
     assert not Queue.objects.exists()
 
 
-# --- What it costs
+# --- Queries
 
 
-def test_statements(admin_client):
-    """As many, however many there are of everything; it only looks."""
+def test_query_count_is_constant(admin_client):
+    """The dashboard runs a fixed number of read-only queries, regardless of the data."""
     counts = set()
     for number in range(3):
         for name in "abc"[: number + 1]:
-            of = f"{name}{number}"
-            JobFactory(queue=of)
-            JobFactory(queue=of, task=name, failed=True)
-            JobFactory.create_batch(2, queue=of, leased=True, worker=of)
-            JobFactory(queue=of, blocked=1, concurrency_key=of)
-            make_worker(name=of)
-            make_schedule(of)
+            label = f"{name}{number}"
+            JobFactory(queue=label)
+            JobFactory(queue=label, task=name, failed=True)
+            JobFactory.create_batch(2, queue=label, leased=True, worker=label)
+            JobFactory(queue=label, blocked=1, concurrency_key=label)
+            make_worker(name=label)
+            make_schedule(label)
         Queue.objects.pause(f"paused {number}")
-        seen = statements(admin_client, REGION)
-        counts.add(len(seen))
-        for sql in seen:
+        queries = page_queries(admin_client, REGION)
+        counts.add(len(queries))
+        for sql in queries:
             assert sql.split()[0] in ("SELECT", "WITH", "PRAGMA"), sql
             assert "FOR UPDATE" not in sql
     assert counts == {34}
 
 
-def test_a_database_that_can_not_be_asked(admin_client, caplog, monkeypatch):
+def test_database_error_returns_503(admin_client, caplog, monkeypatch):
     page(admin_client, DASHBOARD)
 
     def refused(*args):

@@ -1,4 +1,4 @@
-"""The page of a group, and the links between jobs that follow each other."""
+"""Tests for the group page and the links between dependent jobs."""
 
 import html
 import re
@@ -17,49 +17,53 @@ pytestmark = pytest.mark.django_db
 LABEL = "a/b &<i>"
 
 
-def page(client, label=LABEL):
+def get_group_page(client, label=LABEL):
     return client.get(reverse("admin:leasequeue_group"), {"label": label})
 
 
-def url_of(job):
+def job_url(job):
     return reverse("admin:leasequeue_job_change", args=[job.pk])
 
 
-def test_it_shows_how_far_the_group_is(client, user):
+def test_group_page_shows_progress(client, user):
     JobFactory.create_batch(2, group=LABEL)
     failed, _ = JobFactory(group=LABEL, failed=True), JobFactory(failed=True)
     after = [
         add.using(**options).dispatch(1, 2).job
         for options in ({"after": Group(LABEL)}, {"after_group": LABEL})
     ]
-    text = page(client).text
+    text = get_group_page(client).text
     assert '<progress value="1" max="3">' in text
     assert "<i>" not in text
-    assert all(url_of(job) in text for job in after)
+    assert all(job_url(job) in text for job in after)
     link = html.unescape(re.search(r'href="([^"]*=failed)"', text)[1])
     assert list(client.get(link).context["cl"].result_list) == [failed]
 
 
-def test_it_says_when_followers_are_left_out(client, user, monkeypatch):
+def test_group_page_notes_truncated_followers(client, user, monkeypatch):
     monkeypatch.setattr(groups, "MOST_FOLLOWERS", 2)
     monkeypatch.setattr(job_page, "NAMED", 1)
     for number in range(3):
         job = add.using(after=[Group(LABEL), Group("g")]).dispatch(1, 2).job
-        assert ("Followed by (the first 2)" in page(client).text) == bool(number)
-    assert "follows the group: …" in client.get(url_of(job)).text
+        assert ("Followed by (the first 2)" in get_group_page(client).text) == bool(
+            number
+        )
+    assert "follows the group: …" in client.get(job_url(job)).text
 
 
-def test_empty_groups_wrong_labels_and_the_permission(client, user):
-    assert "has no jobs" in page(client).text
-    assert {page(client, one).status_code for one in ("", "\0", "x" * 256)} == {400}
+def test_empty_group_invalid_label_and_missing_permission(client, user):
+    assert "has no jobs" in get_group_page(client).text
+    assert {
+        get_group_page(client, label).status_code for label in ("", "\0", "x" * 256)
+    } == {400}
     user.user_permissions.clear()
-    assert page(client).status_code == 403
+    assert get_group_page(client).status_code == 403
 
 
-def test_pages_of_jobs_link_to_each_other_and_to_groups(client, user):
+def test_job_pages_link_to_dependencies_and_groups(client, user):
     first, member = JobFactory(), JobFactory(group="g")
     job, _ = add.using(after=[first, Group("g")]).dispatch(1, 2)
-    assert url_of(job) in client.get(url_of(first)).text
-    assert url_of(first) in client.get(url_of(job)).text
-    for one in job, member:
-        assert "group/?label=g" in client.get(url_of(one)).text
+    assert job_url(job) in client.get(job_url(first)).text
+    assert job_url(first) in client.get(job_url(job)).text
+    for linked_job in job, member:
+        assert "group/?label=g" in client.get(job_url(linked_job)).text

@@ -1,4 +1,4 @@
-"""The list of jobs: what it shows, what it costs, what it finds."""
+"""Tests for the job changelist: columns, query counts, filters and search."""
 
 import re
 from datetime import timedelta
@@ -13,23 +13,23 @@ from tests.admin.pages import (
     JOBS,
     NOON,
     WORKERS,
-    found,
-    line_of,
-    listed,
-    one_step,
+    field_text,
+    get_job_page,
+    limit_search_to_one_batch,
+    listed_ids,
     page,
-    page_of,
-    statements,
+    page_queries,
+    search_results,
 )
 from tests.support.factories import JobFactory, make_worker
 
-AROUND = ("SAVEPOINT", "RELEASE SAVEPOINT")
+SAVEPOINT_STATEMENTS = ("SAVEPOINT", "RELEASE SAVEPOINT")
 
-# --- The list
+# --- Columns and pagination
 
 
-def test_list(admin_client):
-    """One row a job, newest first, with what one looks for at a glance."""
+def test_list_shows_jobs_newest_first(admin_client):
+    """The list has one row per job with its most important fields."""
     JobFactory(dedup_id="receipt:7", priority=-3, max_attempts=5)
     JobFactory(failed=True, queue="mail", created_at=DatabaseNow(-timedelta(hours=3)))
     html = page(admin_client, JOBS)
@@ -52,8 +52,8 @@ def ago(**values):
     return DatabaseNow(-timedelta(**values))
 
 
-def test_how_long_a_job_waits_runs_or_ran(admin_client):
-    """By the database's clock, in words, with the exact times beside them."""
+def test_timing_column(admin_client):
+    """Durations use the database's clock and have the exact time as a tooltip."""
     began, took = ago(hours=3, seconds=5), ago(hours=3)
     for text, values in {
         "waiting for 3 minutes": {"run_at": ago(minutes=3, seconds=9)},
@@ -80,22 +80,22 @@ def test_how_long_a_job_waits_runs_or_ran(admin_client):
         "never ran": {"cancelled": True, "last_attempted_at": None},
     }.items():
         job = JobFactory(**values)
-        told = column_of(page(admin_client, JOBS), "timing")
-        assert text in told, (text, told)
+        cell = first_row_cell(page(admin_client, JOBS), "timing")
+        assert text in cell, (text, cell)
         at = job.finished_at or job.last_attempted_at or job.run_at
-        assert f'<time datetime="{at.isoformat()}" title="' in told
-        assert local_time(at) in told
+        assert f'<time datetime="{at.isoformat()}" title="' in cell
+        assert local_time(at) in cell
         job.delete()
 
 
 def test_attempts_and_recoveries(admin_client):
-    """Lost workers are told where there were any."""
+    """The attempts column also shows recoveries from lost workers, if there were any."""
     JobFactory(attempts=1, max_attempts=5, recoveries=2, suspect=1)
     html = page(admin_client, JOBS)
-    assert column_of(html, "attempts_made") == "1 / 5, 2 recoveries"
+    assert first_row_cell(html, "attempts_made") == "1 / 5, 2 recoveries"
 
 
-def test_errors_workers_and_states(admin_client):
+def test_list_shows_errors_workers_and_states(admin_client):
     error = {"exception_class": "shop.Declined", "message": "<no>\u202e\nsecond line"}
     JobFactory(failed=True, errors=[error], finished_at=NOON)
     JobFactory(leased=True, worker="gone", cancel_requested_at=NOON)
@@ -112,7 +112,7 @@ def test_errors_workers_and_states(admin_client):
         ">Retrying</span>",
     ):
         assert text in html
-    html = page_of(admin_client, job)
+    html = get_job_page(admin_client, job)
     assert r"a\u202eb" in html
     for url in (
         f"{WORKERS}{worker.pk}/change/",
@@ -122,7 +122,7 @@ def test_errors_workers_and_states(admin_client):
         assert f'href="{url}"' in html
 
 
-def test_a_pending_job_says_what_it_waits_for(admin_client):
+def test_pending_job_shows_what_it_waits_for(admin_client):
     error = {"exception_class": "shop.Declined", "message": "no funds"}
     JobFactory(scheduled=True, attempts=1, errors=[error])
     JobFactory(
@@ -139,58 +139,55 @@ def test_a_pending_job_says_what_it_waits_for(admin_client):
     assert html.count("queue is paused") == 1
 
 
-def test_a_search_with_fewer_pages_than_before_shows_its_last(
-    admin_client, monkeypatch
-):
+def test_search_page_out_of_range_shows_last_page(admin_client, monkeypatch):
     monkeypatch.setattr(JobAdmin, "list_per_page", 1)
     oldest, _ = JobFactory.create_batch(2, args=["needle"])
-    assert listed(admin_client, "?q=needle&p=3") == [oldest.pk]
+    assert listed_ids(admin_client, "?q=needle&p=3") == [oldest.pk]
 
 
-def test_the_list_names_the_worker_that_it_is_filtered_by(admin_client):
+def test_worker_filter_is_shown_only_when_active(admin_client):
     job, _ = (JobFactory(leased=True, worker=name) for name in ("one", "other"))
-    assert listed(admin_client, "?worker=one") == [job.pk]
+    assert listed_ids(admin_client, "?worker=one") == [job.pk]
     assert "By worker" in page(admin_client, f"{JOBS}?worker=one")
     assert "By worker" not in page(admin_client, JOBS)
 
 
-def test_actions_have_the_attribute_that_unfold_needs(admin_client):
+def test_action_select_has_attribute_required_by_unfold(admin_client):
     assert 'x-model="action"' in page(admin_client, JOBS)
 
 
-def test_the_form_of_a_change_names_its_time_zone(admin_client, settings):
+def test_change_form_shows_time_zone(admin_client, settings):
     html = page(admin_client, f"{JOBS}{JobFactory().pk}/modify/")
     assert f"Time zone: {settings.TIME_ZONE}" in html
 
 
-def column_of(html, name):
-    """Return the cell of a list's first row."""
+def first_row_cell(html, name):
+    """Return the HTML of the named column in the changelist's first row."""
     return re.search(rf'<td class="field-{name}">(.*?)</td>', html, re.S)[1]
 
 
 def test_empty_list(admin_client):
-    """Nothing dispatched yet."""
     assert "0 jobs" in page(admin_client, JOBS)
     assert "0 workers" in page(admin_client, WORKERS)
 
 
-def test_long_names_are_cut_in_the_list_only(admin_client):
-    """A column stays readable; the whole name is its title, and on the job's page."""
+def test_long_names_are_truncated_only_in_list(admin_client):
+    """The full name is available as a tooltip and on the job's page."""
     job = JobFactory(dedup_id="x" * 510)
     assert f'title="{"x" * 510}">{"x" * 60}…<' in page(admin_client, JOBS)
-    assert line_of(page_of(admin_client, job), "dedup_id") == "x" * 510
+    assert field_text(get_job_page(admin_client, job), "dedup_id") == "x" * 510
 
 
 @pytest.mark.parametrize("query", ["", "?q=add", "?status__exact=pending&queue=mail"])
-def test_list_takes_the_same_queries_for_any_number_of_jobs(admin_client, query):
-    """Case 172: no query a row, none for wide columns, no count of a whole table."""
+def test_list_query_count_is_constant(admin_client, query):
+    """The list runs no per-row queries, defers large columns and limits its COUNT."""
     JobFactory(queue="mail")
-    few = statements(admin_client, JOBS + query)
+    few = page_queries(admin_client, JOBS + query)
     JobFactory.create_batch(30, queue="mail")
-    many = statements(admin_client, JOBS + query)
+    many = page_queries(admin_client, JOBS + query)
     assert len(many) == len(few) <= 22
-    of_jobs = [sql for sql in many if "leasequeue_job" in sql]
-    for sql in of_jobs:
+    job_queries = [sql for sql in many if "leasequeue_job" in sql]
+    for sql in job_queries:
         selected = sql.split("WHERE")[0]
         assert not re.search(
             r"\b(args|kwargs|result|errors|meta|worker_ids)\b", selected
@@ -199,19 +196,21 @@ def test_list_takes_the_same_queries_for_any_number_of_jobs(admin_client, query)
 
 
 @pytest.mark.parametrize("query", ["", "?q=add", "?p=2", "?status__exact=running"])
-def test_looking_only_reads(admin_client, query):
-    """Case 179: no lock, no write that a worker would have to wait for."""
+def test_viewing_jobs_only_reads(admin_client, query):
+    """Viewing jobs takes no locks and writes nothing that a worker could wait for."""
     job = JobFactory(leased=True)
     JobFactory.create_batch(150)
     for url in (JOBS + query, f"{JOBS}{job.pk}/change/", f"{JOBS}{job.pk}/history/"):
-        for sql in statements(admin_client, url):
-            # The second: on PostgreSQL a setting of the planner's holds for the list alone.
-            assert sql.lstrip().startswith(("SELECT", "WITH", *AROUND)), sql
+        for sql in page_queries(admin_client, url):
+            # On PostgreSQL, a savepoint confines a planner setting to the list's queries.
+            assert sql.lstrip().startswith(("SELECT", "WITH", *SAVEPOINT_STATEMENTS)), (
+                sql
+            )
             assert "FOR UPDATE" not in sql
 
 
-def test_list_of_more_pages_than_a_user_turns(admin_client, monkeypatch):
-    """Rows beyond the newest are neither counted nor paged to; a line says that there are more."""
+def test_list_is_capped_at_newest_rows(admin_client, monkeypatch):
+    """Rows beyond the cap are neither counted nor paginated; a note says there are more."""
     monkeypatch.setattr(base, "MOST", 5)
     monkeypatch.setattr(JobAdmin, "list_per_page", 2)
     jobs = [job.pk for job in JobFactory.create_batch(5)][::-1]
@@ -219,19 +218,23 @@ def test_list_of_more_pages_than_a_user_turns(admin_client, monkeypatch):
     jobs.insert(0, JobFactory().pk)
     html = page(admin_client, JOBS)
     assert "Only the newest 5 jobs are listed." in html
-    assert listed(admin_client) == jobs[:2]
-    assert listed(admin_client, "?p=3") == jobs[4:5]
+    assert listed_ids(admin_client) == jobs[:2]
+    assert listed_ids(admin_client, "?p=3") == jobs[4:5]
     assert admin_client.get(JOBS + "?p=4").status_code == 302
 
 
-def test_only_cheap_orders(admin_client):
-    """By id and age, which are one; other columns offer no sort."""
+def test_only_id_and_age_are_sortable(admin_client):
+    """Only id and age are sortable, as both use the primary key order."""
     jobs = [job.pk for job in JobFactory.create_batch(3)]
     html = page(admin_client, JOBS)
     assert html.count('class="sortable') - html.count('class="sortable sorted') == 2
-    # The first column is that of the boxes to tick.
-    assert listed(admin_client, "?o=1") == jobs
-    assert listed(admin_client, "?o=7") == listed(admin_client, "?o=-1") == jobs[::-1]
+    # The first column holds the action checkboxes.
+    assert listed_ids(admin_client, "?o=1") == jobs
+    assert (
+        listed_ids(admin_client, "?o=7")
+        == listed_ids(admin_client, "?o=-1")
+        == jobs[::-1]
+    )
     assert admin_client.get(JOBS + "?o=rubbish").status_code == 200
 
 
@@ -239,32 +242,30 @@ def test_only_cheap_orders(admin_client):
 
 
 def test_filter_by_status(admin_client):
-    """Each status finds its own."""
-    made = {
+    jobs_by_status = {
         "pending": JobFactory(),
         "running": JobFactory(leased=True),
         "succeeded": JobFactory(succeeded=True),
         "failed": JobFactory(failed=True),
         "cancelled": JobFactory(cancelled=True),
     }
-    for status, job in made.items():
-        assert listed(admin_client, f"?status__exact={status}") == [job.pk]
+    for status, job in jobs_by_status.items():
+        assert listed_ids(admin_client, f"?status__exact={status}") == [job.pk]
 
 
 def test_filter_by_queue(admin_client):
-    """The queues that jobs are in are offered, whatever their status, and compared exactly."""
+    """The filter offers the queues of jobs in any status and matches names exactly."""
     job = JobFactory(queue="mail", succeeded=True)
     JobFactory(queue="Mail")
     JobFactory(queue="reports & more")
     html = page(admin_client, JOBS)
     for name in ("?queue=mail", "?queue=Mail", "?queue=reports+%26+more"):
         assert f'href="{name}"' in html
-    assert listed(admin_client, "?queue=mail") == [job.pk]
-    assert listed(admin_client, "?queue=untaken") == []
+    assert listed_ids(admin_client, "?queue=mail") == [job.pk]
+    assert listed_ids(admin_client, "?queue=untaken") == []
 
 
-def test_queues_are_read_step_by_step(monkeypatch):
-    """Distinct and in order, no more than asked for, however many jobs each has."""
+def test_queue_names_are_distinct_sorted_and_limited(monkeypatch):
     assert job_range.queues(Job.objects.all()) == []
     for queue in ("c", "a", "b", "a", "c"):
         JobFactory(queue=queue)
@@ -294,8 +295,8 @@ def test_queues_are_read_step_by_step(monkeypatch):
         "e=1",
     ],
 )
-def test_addresses_that_no_page_links_to(admin_client, query):
-    """A list, or Django's page about it: never a server error, whatever the database says."""
+def test_invalid_query_string_causes_no_server_error(admin_client, query):
+    """An invalid query string gives a list or an error page, even if the query fails."""
     JobFactory()
     response = admin_client.get(f"{JOBS}?{query}", follow=True)
     assert response.status_code in (200, 400)
@@ -303,7 +304,7 @@ def test_addresses_that_no_page_links_to(admin_client, query):
 
 # --- Search
 
-TERMS = [
+SEARCH_TERMS = [
     "",
     " ",
     "abc",
@@ -329,16 +330,16 @@ TERMS = [
 ]
 
 
-@pytest.mark.parametrize("term", TERMS)
-def test_search_takes_any_text(admin_client, term):
-    """Case 175: a result or an empty page, never an error."""
+@pytest.mark.parametrize("term", SEARCH_TERMS)
+def test_search_accepts_any_string(admin_client, term):
+    """A search returns results or an empty list, never an error."""
     JobFactory(keyed=True)
     assert admin_client.get(JOBS, {"q": term}).status_code == 200
     assert admin_client.get(JOBS, {"q": term, "queue": "default"}).status_code == 200
 
 
-def test_search_finds(admin_client):
-    """By id, whole dedup id, and parts of task, group, dedup id and former dedup id."""
+def test_search_matches_ids_and_names(admin_client):
+    """Search matches the id, or part of the task, group, or current or former dedup id."""
     JobFactory(task="shop.other")
     job = JobFactory(
         task="shop.tasks.send_receipt",
@@ -356,26 +357,25 @@ def test_search_finds(admin_client):
         "former:",
         "\U0001f48c",
     ):
-        assert list(found(admin_client, term)) == [job], term
+        assert list(search_results(admin_client, term)) == [job], term
     for term in ("sendXrec", "100_ s", str(job.pk + 1_000)):
-        assert list(found(admin_client, term)) == [], term
+        assert list(search_results(admin_client, term)) == [], term
 
 
-def test_search_for_a_dedup_id_goes_through_the_index(admin_client, monkeypatch):
-    """A whole id is found however old its job is; a part of one only among the newest."""
+def test_search_for_exact_dedup_id_uses_index(admin_client, monkeypatch):
+    """An exact dedup id finds a job of any age; a partial one searches only recent jobs."""
     old = JobFactory(dedup_id="receipt:7", queue="mail")
     JobFactory.create_batch(3)
-    one_step(monkeypatch)
-    assert list(found(admin_client, "receipt:7")) == [old]
-    assert list(found(admin_client, "receipt")) == []
-    assert list(found(admin_client, str(old.pk))) == [old]
-    # Only the search for parts says how far it has looked.
+    limit_search_to_one_batch(monkeypatch)
+    assert list(search_results(admin_client, "receipt:7")) == [old]
+    assert list(search_results(admin_client, "receipt")) == []
+    assert list(search_results(admin_client, str(old.pk))) == [old]
+    # Only a substring search reports how many jobs it scanned.
     assert "Searched 2 jobs" in page(admin_client, JOBS + "?q=receipt")
     assert "Searched" not in page(admin_client, JOBS + "?q=receipt:7")
 
 
-def test_search_keeps_to_the_filter(admin_client):
-    """Both hold: what is found is of that status."""
+def test_search_respects_filters(admin_client):
     JobFactory(dedup_id="receipt:7")
     failed = JobFactory(failed=True)
     query = {"q": "tasks.add", "status__exact": "failed"}

@@ -1,4 +1,4 @@
-"""How far lists look: through an index, or at the jobs next to where they begin."""
+"""Tests for how the job list limits its reads, with and without a usable index."""
 
 import re
 from datetime import UTC, datetime, timedelta
@@ -10,26 +10,36 @@ from django_leasequeue import db
 from django_leasequeue.admin import JobAdmin, base, job_range
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import GroupWait, Job
-from tests.admin.pages import JOBS, listed, one_step, page, statements
+from tests.admin.pages import (
+    JOBS,
+    limit_search_to_one_batch,
+    listed_ids,
+    page,
+    page_queries,
+)
 from tests.support.factories import JobFactory
 from tests.support.many_jobs import analyze, multiply
 from tests.support.query_plans import watched
 
-FEW = {(job_range, "NEXT"): 100, (base, "MOST"): 100, (job_range, "ENTRIES"): 100}
+SMALL_LIMITS = {
+    (job_range, "NEXT"): 100,
+    (base, "MOST"): 100,
+    (job_range, "ENTRIES"): 100,
+}
 
 
 @pytest.fixture
-def short_reach(monkeypatch):
-    """Let lists look at two jobs where no index leads."""
+def small_scan_limit(monkeypatch):
+    """Limit the list to scanning two jobs when no index applies."""
     monkeypatch.setattr(job_range, "NEXT", 2)
 
 
-# --- What an index leads to is found however far it is
+# --- Indexed filters find jobs of any age
 
 
-def test_jobs_far_from_the_begin_by_status_queue_and_task(admin_client, short_reach):
-    """Case 172: the one failed job of last month, behind thousands."""
-    made = {
+def test_indexed_filters_find_jobs_beyond_scan_limit(admin_client, small_scan_limit):
+    """An old job is found by an indexed filter, however many newer jobs there are."""
+    jobs = {
         "status__exact=pending": JobFactory(priority=7),
         "status__exact=pending&queue=alone": JobFactory(queue="alone", suspect=1),
         "status__exact=running": JobFactory(leased=True),
@@ -43,62 +53,72 @@ def test_jobs_far_from_the_begin_by_status_queue_and_task(admin_client, short_re
         "task=shop.slot": JobFactory(task="shop.slot", blocked=1, concurrency_key="k"),
         "task=shop.after": JobFactory(task="shop.after", blocked=2),
     }
-    GroupWait.objects.create(job=made["task=shop.after"], group="import")
+    GroupWait.objects.create(job=jobs["task=shop.after"], group="import")
     JobFactory.create_batch(3, succeeded=True, queue="other", task="other")
-    for query, job in made.items():
-        assert job.pk in listed(admin_client, f"?{query}"), query
+    for query, job in jobs.items():
+        assert job.pk in listed_ids(admin_client, f"?{query}"), query
         assert "Searched" not in page(admin_client, f"{JOBS}?{query}"), query
 
 
-def test_more_than_is_read_of_an_index(admin_client, short_reach, monkeypatch):
-    """Of each queue and task those that ended last, besides what the list has looked at."""
+def test_index_read_limit_keeps_most_recently_finished_jobs(
+    admin_client, small_scan_limit, monkeypatch
+):
+    """The list shows the scanned jobs plus the last finished ones per queue and task."""
     monkeypatch.setattr(job_range, "ENTRIES", 4)
     ages = (timedelta(hours=hours) for hours in (9, 8, 7, 6))
     many = [JobFactory(failed=True, finished_at=DatabaseNow(-age)) for age in ages]
     one = JobFactory(failed=True, queue="mail")
     JobFactory.create_batch(2)
     query = "?status__exact=failed"
-    # Two of each, where there are two lanes; it looks for a third to know of more.
-    assert listed(admin_client, query) == [one.pk, many[3].pk, many[2].pk, many[1].pk]
+    # The limit allows two jobs for each of the two (queue, task) pairs. A third is read
+    # to detect whether there are more.
+    assert listed_ids(admin_client, query) == [
+        one.pk,
+        many[3].pk,
+        many[2].pk,
+        many[1].pk,
+    ]
     assert "Searched 2 jobs" in page(admin_client, JOBS + query)
-    assert listed(admin_client, query + "&o=1")[:2] == [many[0].pk, many[1].pk]
+    assert listed_ids(admin_client, query + "&o=1")[:2] == [many[0].pk, many[1].pk]
 
 
-def test_more_of_a_group_than_a_list_has(admin_client, monkeypatch):
-    """Another filter holds for those that are listed, which it says."""
+def test_group_larger_than_list_limit(admin_client, monkeypatch):
+    """Other filters apply only to the group's scanned jobs, and the page says so."""
     monkeypatch.setattr(base, "MOST", 2)
     old = JobFactory(group="import", failed=True)
     last, _ = JobFactory.create_batch(2, group="import")
     query = "?group=import&status__exact=failed"
     html = page(admin_client, JOBS + query)
     assert f"Searched 2 jobs, down to job {last.pk}." in html
-    assert listed(admin_client, query) == []
+    assert listed_ids(admin_client, query) == []
     further = admin_client.get(JOBS + query).context["cl"].further
-    assert listed(admin_client, further) == [old.pk]
+    assert listed_ids(admin_client, further) == [old.pk]
     assert "Searched" not in page(admin_client, JOBS + further)
 
 
-# --- Elsewhere it looks at some, says so and goes on
+# --- Unindexed filters scan a limited range and link to the next one
 
 
 @pytest.mark.parametrize("order", ["", "&o=1"])
-def test_every_job_is_reached_by_links(admin_client, short_reach, monkeypatch, order):
-    """Of a filter that no index knows, and of the whole table."""
+def test_every_job_is_reachable_by_continuation_links(
+    admin_client, small_scan_limit, monkeypatch, order
+):
+    """The links cover all jobs, both with an unindexed filter and with no filter."""
     monkeypatch.setattr(base, "MOST", 3)
     monkeypatch.setattr(JobAdmin, "list_per_page", 2)
     jobs = [job.pk for job in JobFactory.create_batch(7, max_attempts=4)]
-    wanted = jobs if order else jobs[::-1]
+    expected = jobs if order else jobs[::-1]
     for query, step in (("?max_attempts__gt=3", 2), ("?e=1", 3)):
         seen, url = [], query + order
         while url:
-            changes = admin_client.get(JOBS + url).context["cl"]
-            seen.append([job.pk for job in changes.result_list])
-            url = changes.further
-        assert seen == [wanted[n : n + 2] for n in range(0, 7, step)]
+            changelist = admin_client.get(JOBS + url).context["cl"]
+            seen.append([job.pk for job in changelist.result_list])
+            url = changelist.further
+        assert seen == [expected[n : n + 2] for n in range(0, 7, step)]
 
 
-def test_it_says_how_far_it_has_looked(admin_client, short_reach):
-    """And offers to go on, and back; pages go on from where the list begins."""
+def test_list_reports_scanned_range(admin_client, small_scan_limit):
+    """The list says how far it scanned and links to the next range and back to the start."""
     first, *_, last = JobFactory.create_batch(3)
     html = page(admin_client, JOBS + "?max_attempts__gt=3")
     assert f"Searched 2 jobs, down to job {last.pk - 1}." in html
@@ -111,16 +131,15 @@ def test_it_says_how_far_it_has_looked(admin_client, short_reach):
 
 
 @pytest.mark.parametrize("start", ["abc", "-1", str(2**70), "1.5"])
-def test_a_begin_that_is_no_id(admin_client, start):
-    """Django's page about it."""
+def test_invalid_from_parameter_redirects(admin_client, start):
     assert admin_client.get(f"{JOBS}?from={start}").status_code == 302
 
 
 # --- Filters
 
 
-def test_filters_offer_what_costs_nothing_to_know(admin_client):
-    """Tasks that are registered, schedules that exist; a group once a link names it."""
+def test_filter_choices_need_no_table_scan(admin_client):
+    """Filters offer registered tasks and existing schedules, and a group only if in the URL."""
     job = JobFactory(group="import", task="no.longer.there")
     html = page(admin_client, JOBS)
     assert 'href="?task=tests.tasks.add"' in html
@@ -128,13 +147,13 @@ def test_filters_offer_what_costs_nothing_to_know(admin_client):
     assert "By group" not in html
     html = page(admin_client, JOBS + "?group=import&task=no.longer.there")
     assert "By group" in html
-    assert listed(admin_client, "?group=import&task=no.longer.there") == [job.pk]
-    for sql in statements(admin_client, JOBS):
+    assert listed_ids(admin_client, "?group=import&task=no.longer.there") == [job.pk]
+    for sql in page_queries(admin_client, JOBS):
         assert "DISTINCT" not in sql
 
 
-def test_pending_jobs_by_state(admin_client, short_reach):
-    """Every pending job is in one state, and is found however old it is."""
+def test_filter_pending_jobs_by_state(admin_client, small_scan_limit):
+    """Every pending job has exactly one state and is found regardless of its age."""
     limits = [["api", 1, 60]]
     made = {
         "ready": [JobFactory(attempts=1), JobFactory(blocked=4, limits=limits)],
@@ -150,19 +169,19 @@ def test_pending_jobs_by_state(admin_client, short_reach):
     JobFactory.create_batch(3, leased=True)
     for state, jobs in made.items():
         for more in ("", "&queue=default&task=tests.tasks.add&status=pending"):
-            assert listed(admin_client, f"?state={state}{more}&o=1") == [
+            assert listed_ids(admin_client, f"?state={state}{more}&o=1") == [
                 job.pk for job in jobs
             ]
-    assert len(listed(admin_client, "?status__exact=pending")) == 7
-    assert listed(admin_client, "?state=blocked&queue=other") == []
-    assert listed(admin_client, "?state=ready&status__exact=running") == []
+    assert len(listed_ids(admin_client, "?status__exact=pending")) == 7
+    assert listed_ids(admin_client, "?state=blocked&queue=other") == []
+    assert listed_ids(admin_client, "?state=ready&status__exact=running") == []
 
 
-def test_jobs_by_when_they_ended(admin_client, short_reach, settings):
-    """From inclusive, to exclusive, whenever they were dispatched."""
+def test_filter_by_finish_time(admin_client, small_scan_limit, settings):
+    """The start is inclusive and the end exclusive; the dispatch time is irrelevant."""
     settings.TIME_ZONE = "Asia/Tokyo"
     one, two, three = (
-        JobFactory(failed=True, finished_at=at(f"2026-03-05T0{hour}:00")).pk
+        JobFactory(failed=True, finished_at=parse_utc(f"2026-03-05T0{hour}:00")).pk
         for hour in (1, 2, 3)
     )
     JobFactory.create_batch(3)
@@ -174,38 +193,42 @@ def test_jobs_by_when_they_ended(admin_client, short_reach, settings):
         ],
         "ended_since=2026-03-05&status__exact=succeeded": [],
     }.items():
-        assert listed(admin_client, f"?{query}") == ids, query
+        assert listed_ids(admin_client, f"?{query}") == ids, query
     for query in ("ended_since=x", "ended_until=0001-01-01", "state=x"):
         assert admin_client.get(f"{JOBS}?{query}").status_code == 302
 
 
-# --- When they were dispatched
+# --- Date hierarchy
 
 
-def at(text):
+def parse_utc(text):
     return datetime.fromisoformat(text).replace(tzinfo=UTC)
 
 
-def test_periods(admin_client, settings):
-    """Case 172: a date hierarchy by ranges of ids: down from the years to an hour, and up."""
+def test_date_hierarchy(admin_client, settings):
+    """The date hierarchy filters by id ranges and navigates between years and hours."""
     settings.TIME_ZONE = "UTC"
     times = ["2025-12-31T23:59:59", "2026-01-01T00:00:00", "2026-03-05T07:30:00"]
     times += ["2026-03-05T08:00:00", "2026-03-06T00:00:00"]
-    made = [JobFactory(created_at=at(time)).pk for time in times]
-    for period, some in {
-        "2025": made[:1],
-        "2026": made[1:],
-        "2026-01": made[1:2],
+    jobs = [JobFactory(created_at=parse_utc(time)).pk for time in times]
+    for period, expected_ids in {
+        "2025": jobs[:1],
+        "2026": jobs[1:],
+        "2026-01": jobs[1:2],
         "2026-02": [],
-        "2026-03": made[2:],
-        "2026-03-05": made[2:4],
-        "2026-03-05T08": made[3:4],
+        "2026-03": jobs[2:],
+        "2026-03-05": jobs[2:4],
+        "2026-03-05T08": jobs[3:4],
         "2031": [],
     }.items():
-        assert listed(admin_client, f"?dispatched={period}") == some[::-1], period
-        assert listed(admin_client, f"?dispatched={period}&o=1") == some, period
-    wanted = f"?dispatched=2026-03&status__exact=pending&q={made[3]}"
-    assert listed(admin_client, wanted) == [made[3]]
+        assert (
+            listed_ids(admin_client, f"?dispatched={period}") == expected_ids[::-1]
+        ), period
+        assert listed_ids(admin_client, f"?dispatched={period}&o=1") == expected_ids, (
+            period
+        )
+    expected = f"?dispatched=2026-03&status__exact=pending&q={jobs[3]}"
+    assert listed_ids(admin_client, expected) == [jobs[3]]
 
     def offered(query):
         hierarchy = admin_client.get(JOBS + query).context["cl"].hierarchy
@@ -228,44 +251,42 @@ def test_periods(admin_client, settings):
     assert 'href="?dispatched=2026&amp;status__exact=pending"' in html
 
 
-def test_periods_are_of_the_current_time_zone(admin_client, settings):
-    """A day begins at midnight there, with and without USE_TZ."""
-    job = JobFactory(created_at=at("2026-03-05T20:00:00")).pk
+def test_date_hierarchy_uses_current_time_zone(admin_client, settings):
+    """A day starts at local midnight, with and without USE_TZ."""
+    job = JobFactory(created_at=parse_utc("2026-03-05T20:00:00")).pk
     for settings.USE_TZ in (True, False):
         settings.TIME_ZONE = "Asia/Tokyo"
-        assert listed(admin_client, "?dispatched=2026-03-06") == [job]
-        assert listed(admin_client, "?dispatched=2026-03-05") == []
-        assert listed(admin_client, "?dispatched=2026-03-06T05") == [job]
+        assert listed_ids(admin_client, "?dispatched=2026-03-06") == [job]
+        assert listed_ids(admin_client, "?dispatched=2026-03-05") == []
+        assert listed_ids(admin_client, "?dispatched=2026-03-06T05") == [job]
 
 
 @pytest.mark.parametrize("year", ["0999", "9999"])
-def test_a_row_from_an_end_of_the_calendar(admin_client, year):
-    """The user's own doing, which takes away no other's list."""
-    jobs = [JobFactory(), JobFactory(created_at=at(f"{year}-12-31T23:00:00"))]
-    assert listed(admin_client) == [job.pk for job in jobs[::-1]]
+def test_extreme_created_at_does_not_break_list(admin_client, year):
+    """A job with a manually set, extreme date doesn't break the list for other jobs."""
+    jobs = [JobFactory(), JobFactory(created_at=parse_utc(f"{year}-12-31T23:00:00"))]
+    assert listed_ids(admin_client) == [job.pk for job in jobs[::-1]]
 
 
 @pytest.mark.parametrize(
     "period", ["x", "", "26", "2026-13", "2026-1", "2026-03-05T8", "0001", "9999"]
 )
-def test_what_is_no_period(admin_client, period):
-    """Django's page about it."""
+def test_invalid_date_range_redirects(admin_client, period):
     assert admin_client.get(f"{JOBS}?dispatched={period}").status_code == 302
 
 
-def test_no_jobs_and_no_periods(admin_client):
-    """Nothing to choose from."""
+def test_date_hierarchy_is_hidden_without_jobs(admin_client):
     assert admin_client.get(JOBS).context["cl"].hierarchy == {"show": False}
-    assert listed(admin_client, "?dispatched=2026") == []
+    assert listed_ids(admin_client, "?dispatched=2026") == []
 
 
 @pytest.mark.django_db
-def test_ranges_of_keys():
-    """Whatever keys are missing, and for instants before, between and after all."""
-    assert db.key_ranges(Job.objects.all(), "created_at", [at("2026-01-01")]) == [
-        (0, 0)
-    ]
-    start = at("2026-01-01")
+def test_key_ranges():
+    """key_ranges() handles gaps in the ids and times before, between and after all jobs."""
+    assert db.key_ranges(
+        Job.objects.all(), "created_at", [parse_utc("2026-01-01")]
+    ) == [(0, 0)]
+    start = parse_utc("2026-01-01")
     jobs = [
         JobFactory(created_at=start + timedelta(hours=n), pk=pk).pk
         for n, pk in enumerate([3, 4, 5, 90, 91, 1_000, 50_000, 50_001])
@@ -282,9 +303,9 @@ def test_ranges_of_keys():
         assert sum(low <= pk < high for pk in jobs) <= 1
 
 
-# --- What it costs
+# --- Query cost
 
-QUERIES = [
+QUERY_STRINGS = [
     "",
     "?p=2",
     "?o=1",
@@ -310,11 +331,14 @@ QUERIES = [
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.slow
-def test_172_no_list_looks_at_the_whole_table(admin_client, monkeypatch):
-    """With bounds of a hundred: as many statements of 5,000 jobs as of ten, each bounded."""
-    for (module, name), few in FEW.items():
+def test_no_list_scans_whole_table(admin_client, monkeypatch):
+    """With limits of 100, a table of 5,000 jobs needs about as many queries as a tiny one.
+
+    Each query also reads a limited number of rows.
+    """
+    for (module, name), few in SMALL_LIMITS.items():
         monkeypatch.setattr(module, name, few)
-    one_step(monkeypatch, 5)
+    limit_search_to_one_batch(monkeypatch, 5)
     kinds = [
         JobFactory(succeeded=True),
         JobFactory(failed=True),
@@ -324,11 +348,11 @@ def test_172_no_list_looks_at_the_whole_table(admin_client, monkeypatch):
         JobFactory(scheduled=True, queue="mail"),
     ]
     job = kinds[0]
-    words = {"middle": job.pk, "day": f"{job.created_at:%Y-%m-%d}"}
-    urls = [JOBS + query.format(**words) for query in QUERIES]
+    placeholders = {"middle": job.pk, "day": f"{job.created_at:%Y-%m-%d}"}
+    urls = [JOBS + query.format(**placeholders) for query in QUERY_STRINGS]
     urls += [f"{JOBS}{job.pk}/change/", f"{JOBS}{kinds[4].pk}/change/"]
     urls += ["/admin/leasequeue/queue/"]
-    few = {url: len(statements(admin_client, url)) for url in urls}
+    few = {url: len(page_queries(admin_client, url)) for url in urls}
     monkeypatch.setattr(JobAdmin, "list_per_page", 3)
     for kind, count in zip(kinds, (2_000, 1_000, 50, 500, 1_000, 500), strict=True):
         multiply(kind, count, using="default")
@@ -336,11 +360,12 @@ def test_172_no_list_looks_at_the_whole_table(admin_client, monkeypatch):
     for url in urls:
         with watched("default") as seen:
             page(admin_client, url)
-        # Some more where a list is cut, and where an index has more than is read of it.
+        # A few extra queries run when the list is truncated or an index has more
+        # entries than the limit.
         assert len(seen) <= few[url] + 4, url
         assert len(seen) <= 24, url
         for statement in seen:
-            # Of a group PostgreSQL may walk through what is newer than its jobs, 1,500 here,
-            # as long as its vacuum has not noted which pages the group's index speaks for.
+            # For a group, PostgreSQL may scan all jobs newer than the group's (1,500
+            # here) until VACUUM has updated the visibility map.
             assert statement.touched <= 1_700, (url, statement)
             assert connection.vendor != "postgresql" or not statement.scans, statement

@@ -1,4 +1,4 @@
-"""The page of a job: everything, whatever the row holds."""
+"""Tests for the job detail page, including rows with malformed data."""
 
 import json
 import re
@@ -24,12 +24,12 @@ from django_leasequeue.outcomes import Succeeded
 from tests.admin.pages import (
     JOBS,
     NOON,
-    line_of,
-    listed,
+    create_step,
+    field_text,
+    get_job_page,
+    listed_ids,
     page,
-    page_of,
-    statements,
-    step_of,
+    page_queries,
 )
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim
@@ -38,7 +38,7 @@ from tests.tasks import add
 
 @pytest.mark.parametrize(("model", "shows"), [(Job, JobAdmin), (Worker, WorkerAdmin)])
 def test_page_has_every_column(model, shows):
-    """A new column has to find its place on the page."""
+    """Every model field, including any added later, must appear in the fieldsets."""
     fields = flatten_fieldsets(shows.fieldsets)
     names = {getattr(name, "__name__", name) for name in fields}
     extra = {"attempts_made", "dedup_holder", "why", "timeline", "neighbours"}
@@ -50,8 +50,8 @@ def test_page_has_every_column(model, shows):
     assert names == {field.name for field in model._meta.get_fields()}
 
 
-def test_page(admin_client):
-    """Values as people read them: states by name, JSON over lines with its characters."""
+def test_page_formats_values(admin_client):
+    """Statuses are shown by label, and JSON is indented with non-ASCII text unescaped."""
     job = JobFactory(
         failed=True,
         args=["Zoë", {"deep": [1, None, 1e22]}],
@@ -59,66 +59,68 @@ def test_page(admin_client):
         meta={"tenant": 7},
         dedup_ttl=timedelta(minutes=5),
     )
-    # Of the session, the user, the job, why it does not run, and its steps.
-    assert len(statements(admin_client, f"{JOBS}{job.pk}/change/")) == 5
-    html = page_of(admin_client, job)
-    assert line_of(html, "status") == "Failed"
-    assert line_of(html, "args").replace("&quot;", "") == (
+    # The queries read the session, the user, the job, the data for why() and the steps.
+    assert len(page_queries(admin_client, f"{JOBS}{job.pk}/change/")) == 5
+    html = get_job_page(admin_client, job)
+    assert field_text(html, "status") == "Failed"
+    assert field_text(html, "args").replace("&quot;", "") == (
         "{ a: Zoë, b: { deep: [ 1, null, 1e+22 ] } }"
     )
-    assert line_of(html, "result") == "{ &quot;ok&quot;: true }"
-    assert line_of(html, "meta") == "{ &quot;tenant&quot;: 7 }"
-    assert line_of(html, "finished_at") != line_of(html, "processing_until") == "-"
-    assert line_of(html, "dedup_ttl") == "0:05:00"
-    assert line_of(html, "errors").startswith(
+    assert field_text(html, "result") == "{ &quot;ok&quot;: true }"
+    assert field_text(html, "meta") == "{ &quot;tenant&quot;: 7 }"
+    assert (
+        field_text(html, "finished_at") != field_text(html, "processing_until") == "-"
+    )
+    assert field_text(html, "dedup_ttl") == "0:05:00"
+    assert field_text(html, "errors").startswith(
         "builtins.ValueError as asked 2026-01-01 23:34:05 NST · attempt 1 · another"
     )
-    assert "<summary>" not in html  # no traceback, nothing to unfold
+    assert "<summary>" not in html  # There is no traceback to expand.
     assert "Save" not in html
 
 
-def test_why_it_is_not_running(admin_client):
-    """Every cause, by the answer of job.why(), as text."""
+def test_page_explains_why_job_is_not_running(admin_client):
+    """The page lists every cause from job.why(), with HTML escaped."""
     job = JobFactory(queue="<b>", scheduled=True)
     Queue.objects.pause("<b>", by="<i>ann</i>", reason="<script>")
-    html = page_of(admin_client, job)
-    text = line_of(html, "why")
+    html = get_job_page(admin_client, job)
+    text = field_text(html, "why")
     assert html.count("<li>") >= 3
     for cause in job.why():
         display = escape(cause.sentence.partition(", in ")[0])
         assert display in text
     assert "<script>&" not in html and "&lt;i&gt;ann" in html
     running = JobFactory(leased=True)
-    assert line_of(page_of(admin_client, running), "why").startswith(
+    assert field_text(get_job_page(admin_client, running), "why").startswith(
         "another worker holds"
     )
 
 
-def test_the_steps_of_the_round(admin_client):
-    """Oldest first; of a long result only its head; not those of earlier rounds."""
+def test_steps_of_current_round(admin_client):
+    """Steps are listed oldest first, long results are truncated, earlier rounds omitted."""
     job = JobFactory(succeeded=True, round=2)
-    made = [("<b>", {"é": 1}), ("long", "x" * 5000), ("none", None)]
-    for name, result in made:
-        step_of(job, name=name, result=result)
-    step_of(job, name="old", round=1)
-    text = line_of(page_of(admin_client, job), "steps")
+    steps = [("<b>", {"é": 1}), ("long", "x" * 5000), ("none", None)]
+    for name, result in steps:
+        create_step(job, name=name, result=result)
+    create_step(job, name="old", round=1)
+    text = field_text(get_job_page(admin_client, job), "steps")
     assert "&lt;b&gt; {&quot;\\u00e9&quot;:1} 0.25 " in text
     assert "xxx" in text and "characters cut" in text and len(text) < 3000
     assert "old" not in text
     assert text.index("&lt;b&gt;") < text.index("long") < text.index("none")
 
 
-def test_of_many_steps_the_newest(admin_client, monkeypatch):
+def test_only_newest_steps_are_listed(admin_client, monkeypatch):
     monkeypatch.setattr(job_page, "MOST", 2)
     job = JobFactory(succeeded=True)
     for name in ("eins", "zwei", "drei"):
-        step_of(job, name=name)
-    text = line_of(page_of(admin_client, job), "steps")
+        create_step(job, name=name)
+    text = field_text(get_job_page(admin_client, job), "steps")
     assert "The newest 2:" in text
     assert "eins" not in text and text.index("zwei") < text.index("drei")
 
 
-OFTEN_EMPTY = [
+OPTIONAL_FIELDS = [
     *("next_args", "next_kwargs", "progress", "cancel_requested_at", "dedup_id"),
     *("released_dedup_id", "dedup_holder", "dedup_hold", "dedup_ttl", "dedup_until"),
     *("rerun", "suppressed", "last_suppressed_at", "concurrency_key", "blocked"),
@@ -128,17 +130,17 @@ OFTEN_EMPTY = [
 ]
 
 
-def test_what_a_job_has_nothing_in_is_not_shown(admin_client):
-    """Neither a column that is as every row starts, nor the heading of a group of them."""
-    html = page_of(admin_client, JobFactory())
-    assert not [name for name in OFTEN_EMPTY if f"field-{name}" in html]
+def test_unused_fields_are_hidden(admin_client):
+    """Fields with default values are hidden, as are fieldsets with only such fields."""
+    html = get_job_page(admin_client, JobFactory())
+    assert not [name for name in OPTIONAL_FIELDS if f"field-{name}" in html]
     headings = re.findall(r"<h2[^>]*>\s*(.*?)\s*</h2>", html)
     assert "Lease" in headings
     assert not {"Dedup", "Concurrency and schedule"}.intersection(headings)
 
 
-def test_what_a_job_has_something_in_is_shown(admin_client):
-    """Each of them alone, so that a feature's columns come up once it uses them."""
+def test_optional_fields_are_shown_when_set(admin_client):
+    """Each optional field appears as soon as it has a value, independently of the others."""
     values = {
         "next_args": [],
         "next_kwargs": {},
@@ -159,21 +161,23 @@ def test_what_a_job_has_something_in_is_shown(admin_client):
         "schedule": "nightly",
         "tick": NOON,
     }
-    assert values.keys() == {*OFTEN_EMPTY} - {"dedup_holder", "awaited_group"}
+    assert values.keys() == {*OPTIONAL_FIELDS} - {"dedup_holder", "awaited_group"}
     for name, value in values.items():
         job = JobFactory(**{name: value})
-        html = page_of(admin_client, job)
+        html = get_job_page(admin_client, job)
         assert f"field-{name}" in html, name
         job.delete()
 
 
-def test_what_a_job_waits_for(admin_client):
+def test_awaited_group_is_shown(admin_client):
     JobFactory(group="import:7")
     job = add.using(after_group="import:7").dispatch(1, 2).job
-    assert line_of(page_of(admin_client, job), "awaited_group").endswith("import:7")
+    assert field_text(get_job_page(admin_client, job), "awaited_group").endswith(
+        "import:7"
+    )
 
 
-# --- The dedup id
+# --- Deduplication
 
 
 @pytest.mark.parametrize(
@@ -197,8 +201,8 @@ def test_what_a_job_waits_for(admin_client):
         ),
     ],
 )
-def test_holder_of_the_dedup_id(admin_client, dedup, end, words):
-    """Until when and how, by the rule that a dispatch goes by."""
+def test_dedup_holder_description(admin_client, dedup, end, words):
+    """The page says how long the dedup id is held, using the same rule as dispatch()."""
     job = add.using(dedup=dedup).dispatch(1, 2).job
     if end == "settle":
         [claimed] = claim()
@@ -206,49 +210,49 @@ def test_holder_of_the_dedup_id(admin_client, dedup, end, words):
     if end == "window":
         Job.objects.filter(pk=job.pk).update(dedup_until=DatabaseNow(-1))
     job.refresh_from_db()
-    html = page_of(admin_client, job)
+    html = get_job_page(admin_client, job)
     until = job.dedup_until and time_formats.local_time(job.dedup_until)
-    assert line_of(html, "dedup_holder") == words.format(end=until)
-    assert (line_of(html, "dedup_id"), line_of(html, "suppressed")) == ("k", "0")
-    found = with_window(Job.objects.all()).get()
-    assert holds(found) is not words.startswith("no job")
+    assert field_text(html, "dedup_holder") == words.format(end=until)
+    assert (field_text(html, "dedup_id"), field_text(html, "suppressed")) == ("k", "0")
+    annotated_job = with_window(Job.objects.all()).get()
+    assert holds(annotated_job) is not words.startswith("no job")
 
 
-def test_dispatches_that_a_job_answered(admin_client):
-    """How many, and when the last was."""
+def test_suppressed_dispatches_are_shown(admin_client):
+    """The page shows the number of suppressed duplicates and the time of the last one."""
     for _ in range(3):
         job = add.using(dedup="k").dispatch(1, 2).job
     job.refresh_from_db()
-    html = page_of(admin_client, job)
-    assert line_of(html, "suppressed") == "2"
+    html = get_job_page(admin_client, job)
+    assert field_text(html, "suppressed") == "2"
     last = time_formats.local_time(job.last_suppressed_at)
-    assert line_of(html, "last_suppressed_at") == last
+    assert field_text(html, "last_suppressed_at") == last
 
 
-def test_holder_of_an_id_that_the_job_has_no_more(admin_client):
-    """A link to the job that took it over, as long as that one holds it."""
+def test_released_dedup_id_links_to_current_holder(admin_client):
+    """The page links to the job that took over the dedup id, while that job holds it."""
     first = add.using(dedup="k").dispatch(1, 2).job
     [claimed] = claim()
     Job.objects.settle([(claimed, Succeeded("3"))])
     second = add.using(dedup="k").dispatch(1, 2).job
     JobFactory(queue="other", dedup_id="k", dedup_hold="finished")
-    html = page_of(admin_client, first)
-    assert line_of(html, "released_dedup_id") == "k"
-    assert line_of(html, "dedup_holder") == f"job {second.pk}"
+    html = get_job_page(admin_client, first)
+    assert field_text(html, "released_dedup_id") == "k"
+    assert field_text(html, "dedup_holder") == f"job {second.pk}"
     assert f'href="{JOBS}{second.pk}/change/"' in html
     Job.objects.filter(pk=second.pk).cancel()
-    nobody = "no job, so the next dispatch gets it"
-    assert line_of(page_of(admin_client, first), "dedup_holder") == nobody
+    no_holder = "no job, so the next dispatch gets it"
+    assert field_text(get_job_page(admin_client, first), "dedup_holder") == no_holder
     second.delete()
-    assert line_of(page_of(admin_client, first), "dedup_holder") == nobody
+    assert field_text(get_job_page(admin_client, first), "dedup_holder") == no_holder
 
 
 def test_errors_are_shown_newest_first_with_tracebacks(admin_client):
-    """Each entry with what it holds, its traceback to unfold."""
+    """Each error shows its stored fields and has an expandable traceback."""
     entry = {"exception_class": "A", "message": "first", "traceback": "line 1\nline 2"}
     lost = {"exception_class": "B", "message": "second", "times": 3, "round": 2}
-    html = page_of(admin_client, JobFactory(errors=[entry, lost]))
-    text = line_of(html, "errors")
+    html = get_job_page(admin_client, JobFactory(errors=[entry, lost]))
+    text = field_text(html, "errors")
     assert text == (
         "B second 3 times in a row { &quot;round&quot;: 2 } A first Traceback line 1 line 2"
     )
@@ -267,17 +271,17 @@ def test_errors_are_shown_newest_first_with_tracebacks(admin_client):
         [{"exception_class": "A", "message": "\ud800 half", "traceback": "\ud800"}],
     ],
 )
-def test_errors_that_other_code_wrote(admin_client, errors):
-    """Case 174: shown as they are, since only a page that renders can be acted on."""
+def test_malformed_errors_are_displayed(admin_client, errors):
+    """Malformed errors are shown as they are, so that the page and its actions still work."""
     job = JobFactory(errors=errors)
-    assert line_of(page_of(admin_client, job), "errors")
+    assert field_text(get_job_page(admin_client, job), "errors")
 
 
 @pytest.mark.parametrize(
     "broken", ["{broken", "", "nan", "[" * 50_000, "x" * 1_000_000]
 )
 def test_broken_json_is_shown_as_text(admin_client, broken):
-    """Case 174: a row that no worker can run is listed and shown all the same."""
+    """A job with invalid JSON can't run but is still listed and displayed."""
     job = JobFactory()
     names = [
         "args",
@@ -290,38 +294,38 @@ def test_broken_json_is_shown_as_text(admin_client, broken):
     ]
     text = Value(broken, output_field=models.TextField())
     Job.objects.filter(pk=job.pk).update(**dict.fromkeys(names, text))
-    html = page_of(admin_client, job)
+    html = get_job_page(admin_client, job)
     for name in names:
         expected = f"This is not valid JSON: {broken[:40]}".rstrip()
-        assert line_of(html, name).startswith(expected)
+        assert field_text(html, name).startswith(expected)
     assert len(html) < 1_500_000
-    assert listed(admin_client) == [job.pk]
+    assert listed_ids(admin_client) == [job.pk]
 
 
-def test_values_too_long_or_too_odd_for_a_page(admin_client):
-    """Long JSON is cut with a mark; escapes that no page can be encoded with are replaced."""
+def test_long_and_unencodable_values(admin_client):
+    """Long JSON is truncated with a note, and lone surrogates are replaced."""
     job = JobFactory(args=["x" * 900_000], result="\ud800")
-    html = page_of(admin_client, job)
+    html = get_job_page(admin_client, job)
     assert "characters cut) …" in html
     assert len(html) < 300_000
-    assert line_of(html, "result") == "&quot;\ufffd&quot;"
+    assert field_text(html, "result") == "&quot;\ufffd&quot;"
 
 
-def test_task_and_status_that_this_release_does_not_know(admin_client):
-    """Cases 174 and 186: a newer release's rows, or a removed function's, render."""
+def test_unknown_task_and_status(admin_client):
+    """The page renders for a removed task and for a status from a newer release."""
     job = JobFactory(task="shop.gone")
-    assert line_of(page_of(admin_client, job), "task_link") == "shop.gone"
+    assert field_text(get_job_page(admin_client, job), "task_link") == "shop.gone"
     assert display.badge("paused<b>") == (
         '<span class="leasequeue-status leasequeue-unknown">paused&lt;b&gt;</span>'
     )
     job.status, job.read_at = "paused", NOON
     with mock.patch.object(JobAdmin, "get_object", return_value=job):
-        assert line_of(page_of(admin_client, job), "status") == "paused"
+        assert field_text(get_job_page(admin_client, job), "status") == "paused"
 
 
 @pytest.mark.parametrize("id", ["0", "abc", "9" * 30, "7" * 5_000, "_27", "1_00"])
-def test_job_that_does_not_exist(admin_client, id):
-    """Pruned, or an address without a link: back to the index, with a message."""
+def test_missing_job_redirects_to_index(admin_client, id):
+    """A pruned job or an invalid id redirects to the admin index."""
     response = admin_client.get(f"{JOBS}{id}/change/")
     assert (response.status_code, response.url) == (302, "/admin/")
 
@@ -331,35 +335,35 @@ def test_job_that_does_not_exist(admin_client, id):
 
 @pytest.mark.parametrize("use_tz", [True, False])
 def test_times_are_local(admin_client, settings, use_tz):
-    """In TIME_ZONE, daylight saving included, with and without USE_TZ."""
+    """Times are shown in TIME_ZONE, including DST, with and without USE_TZ."""
     settings.USE_TZ = use_tz
     job = JobFactory(run_at=NOON, created_at=NOON)
-    html = page_of(admin_client, job)
-    assert line_of(html, "run_at") == "2026-07-01 09:30:07 NDT"
+    html = get_job_page(admin_client, job)
+    assert field_text(html, "run_at") == "2026-07-01 09:30:07 NDT"
     assert 'title="2026-07-01 09:30:07 NDT"' in page(admin_client, JOBS)
 
 
-def test_times_of_events_are_local(admin_client):
+def test_event_times_are_local(admin_client):
     job = JobFactory(run_at=NOON)
     Job.objects.filter(pk=job.pk).change(delay=60)
-    events = line_of(page_of(admin_client, job), "events")
+    events = field_text(get_job_page(admin_client, job), "events")
     assert "2026-07-01 09:30:07 NDT" in events and "+00:00" not in events
 
 
-def test_the_timeline_tells_a_short_run_in_milliseconds(admin_client):
+def test_timeline_shows_short_run_in_milliseconds(admin_client):
     ended = NOON + timedelta(milliseconds=250)
     job = JobFactory(succeeded=True, last_attempted_at=NOON, finished_at=ended)
-    assert "Succeeded after 250 ms." in page_of(admin_client, job)
+    assert "Succeeded after 250 ms." in get_job_page(admin_client, job)
 
 
-def test_times_follow_the_activated_zone():
-    """A middleware may have chosen the user's own."""
+def test_times_use_activated_time_zone():
+    """Middleware may have activated the user's own time zone."""
     with timezone.override("Asia/Kathmandu"):
         assert time_formats.local_time(NOON) == "2026-07-01 17:45:07 +0545"
 
 
-def test_times_at_the_end_of_the_calendar():
-    """No zone may push an instant out of it."""
+def test_local_time_handles_datetime_max():
+    """Converting to the local time zone must not overflow."""
     with timezone.override("Asia/Tokyo"):
         last = datetime.max.replace(tzinfo=UTC)
         assert time_formats.local_time(last).startswith("9999-12-31 23:59:59")
@@ -377,14 +381,18 @@ def test_times_at_the_end_of_the_calendar():
     ],
 )
 def test_age(past, text):
-    """One unit, seconds too; the database's clock may be behind itself after a failover."""
+    """An age is shown in a single unit, down to seconds.
+
+    A negative age, possible if the database's clock goes back after a failover, is
+    shown as zero.
+    """
     assert f">{text}</time>" in display.age(NOON, NOON + past)
 
 
 # --- The timeline
 
 
-def events_of(html):
+def timeline_events(html):
     """Return the texts of the timeline's events, in order."""
     part = html[html.index('<ol class="leasequeue-timeline">') :].partition("</ol>")[0]
     items = re.findall(r"<li.*?</li>", part, re.S)
@@ -392,7 +400,7 @@ def events_of(html):
 
 
 def test_timeline(admin_client):
-    """In order of time, tracebacks to unfold, what is to come marked."""
+    """Events are chronological, tracebacks are expandable and future events are marked."""
     job = JobFactory(
         created_at=DatabaseNow(-3600),
         scheduled=True,
@@ -413,9 +421,9 @@ def test_timeline(admin_client):
     }
     event = {"kind": "made_due", "at": second.isoformat(), "by": "<u>"}
     Job.objects.filter(pk=job.pk).update(errors=[error], events=json.dumps(event))
-    step_of(job, name="charge <b>", result={"é": 1})
-    html = page_of(admin_client, job)
-    assert [re.split(r" N[SD]T ", text)[1] for text in events_of(html)] == [
+    create_step(job, name="charge <b>", result={"é": 1})
+    html = get_job_page(admin_client, job)
+    assert [re.split(r" N[SD]T ", text)[1] for text in timeline_events(html)] == [
         "Dispatched by ann: POST /&lt;b&gt;/.",
         "Claimed by w.",
         "Attempt 1 failed: B: &lt;b&gt;one&lt;/b&gt; line &lt;i&gt; line 2",
@@ -427,8 +435,8 @@ def test_timeline(admin_client):
     assert "<pre>line &lt;i&gt;\nline 2</pre>" in html
 
 
-def test_timeline_for_who_may_not_see_arguments(client):
-    """Neither the words of an error nor what a step returned; how a worker died, though."""
+def test_timeline_without_view_job_arguments_permission(client):
+    """Error messages and step results are hidden, but a worker's cause of death is shown."""
     user = User.objects.create_user("viewer", is_staff=True)
     user.user_permissions.add(Permission.objects.get(codename="view_job"))
     client.force_login(user)
@@ -436,24 +444,24 @@ def test_timeline_for_who_may_not_see_arguments(client):
     error = {"exception_class": "a.B", "message": "secret", "traceback": "secret"}
     lost = {**error, "death": "killed by SIGKILL", "worker": "w"}
     Job.objects.filter(pk=job.pk).update(errors=[error, lost])
-    step_of(job, name="charge", result="secret")
-    html = page_of(client, job)
+    create_step(job, name="charge", result="secret")
+    html = get_job_page(client, job)
     assert "secret" not in html
     assert "w was lost: killed by SIGKILL" in html
 
 
-# --- Neighbours
+# --- Related jobs
 
 
-def test_a_job_without_neighbours(admin_client):
-    html = page_of(admin_client, JobFactory())
+def test_job_without_related_jobs(admin_client):
+    html = get_job_page(admin_client, JobFactory())
     assert "field-neighbours" not in html
     alone = JobFactory(concurrency_key="k")
-    assert line_of(page_of(admin_client, alone), "neighbours") == "-"
+    assert field_text(get_job_page(admin_client, alone), "neighbours") == "-"
 
 
-def test_neighbours(admin_client):
-    """Who dispatched it, its schedule with the ticks beside it, its group, its key."""
+def test_related_jobs(admin_client):
+    """The page links to related jobs by dispatcher, schedule, group and concurrency key."""
     ticks = [NOON + timedelta(hours=n) for n in range(3)]
     before, job, after = (
         JobFactory(
@@ -468,8 +476,8 @@ def test_neighbours(admin_client):
     JobFactory(group="g&h", failed=True)
     waiting = add.using(after_group="g&h").dispatch(1, 2).job
     with mock.patch.object(slots, "holders", return_value=[job.pk, after.pk]):
-        html = page_of(admin_client, job)
-    text = line_of(html, "neighbours")
+        html = get_job_page(admin_client, job)
+    text = field_text(html, "neighbours")
     assert text == (
         f"dispatched by: job 41 schedule: s &lt;b&gt; previous tick: job {before.pk} , "
         f"2026-07-01 09:30:07 NDT following tick: job {after.pk} , 2026-07-01 11:30:07 NDT "
@@ -478,19 +486,19 @@ def test_neighbours(admin_client):
         f"running with the same concurrency key: job {after.pk}"
     )
     assert f'href="{JOBS}41/change/"' in html
-    for address in re.findall(r'href="([^"]+\?(?:group|name)=[^"]+)"', html):
-        assert admin_client.get(unescape(address)).status_code == 200
-    assert listed(admin_client, "?group=g%26h")[-1] == before.pk
+    for url in re.findall(r'href="([^"]+\?(?:group|name)=[^"]+)"', html):
+        assert admin_client.get(unescape(url)).status_code == 200
+    assert listed_ids(admin_client, "?group=g%26h")[-1] == before.pk
 
 
-def test_of_a_large_group_the_newest_are_counted(admin_client, monkeypatch):
+def test_large_group_counts_only_newest_jobs(admin_client, monkeypatch):
     monkeypatch.setattr(job_page, "COUNTED", 2)
     jobs = JobFactory.create_batch(3, group="g", succeeded=True)
-    text = line_of(page_of(admin_client, jobs[0]), "neighbours")
+    text = field_text(get_job_page(admin_client, jobs[0]), "neighbours")
     assert text == "group: g (of the newest 2: Succeeded 2) · progress"
 
 
-def test_neighbours_cost_a_few_indexed_statements(admin_client):
+def test_related_jobs_add_few_queries(admin_client):
     job = JobFactory(schedule="s", tick=NOON, group="g", concurrency_key="k")
-    few = len(statements(admin_client, f"{JOBS}{JobFactory().pk}/change/"))
-    assert len(statements(admin_client, f"{JOBS}{job.pk}/change/")) <= few + 6
+    few = len(page_queries(admin_client, f"{JOBS}{JobFactory().pk}/change/"))
+    assert len(page_queries(admin_client, f"{JOBS}{job.pk}/change/")) <= few + 6

@@ -1,4 +1,4 @@
-"""Schedules in the admin: made with a preview, changed, paused, run; and who may do that."""
+"""Tests for adding, editing, pausing and running schedules in the admin."""
 
 import re
 from datetime import UTC, datetime
@@ -14,7 +14,7 @@ from django_leasequeue.admin.schedule_form import ScheduleForm
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.time_formats import local_time
-from tests.admin.pages import line_of, page, statements
+from tests.admin.pages import field_text, page, page_queries
 from tests.support.factories import JobFactory
 from tests.support.job_rows import row
 from tests.support.scheduling import HALF, STEP, a_schedule, database_now, nth, tick
@@ -23,8 +23,8 @@ SCHEDULES = "/admin/leasequeue/schedule/"
 MARKUP = "<b>&'\"</b>"
 
 
-def typed(**values):
-    """Return what the form sends."""
+def schedule_form_data(**values):
+    """Return valid POST data for the schedule form, with `values` overriding defaults."""
     return {
         "name": "nightly",
         "task": "tests.tasks.add",
@@ -47,30 +47,33 @@ def typed(**values):
     }
 
 
-def add(client, **values):
+def add_schedule(client, **values):
     return client.post(
-        f"{SCHEDULES}add/", typed(**values), follow=True
+        f"{SCHEDULES}add/", schedule_form_data(**values), follow=True
     ).content.decode()
 
 
-def url(schedule):
+def schedule_url(schedule):
     return f"{SCHEDULES}{schedule.pk}/change/"
 
 
-def chosen(client, action, *schedules):
-    data = {"action": action, "_selected_action": [one.pk for one in schedules]}
+def run_action(client, action, *schedules):
+    data = {
+        "action": action,
+        "_selected_action": [schedule.pk for schedule in schedules],
+    }
     return client.post(SCHEDULES, data, follow=True).content.decode()
 
 
-def errors(html):
+def form_errors(html):
     return " ".join(re.findall(r'class="errorlist.*?</ul>', html, re.S))
 
 
-def test_a_schedule_is_made_with_its_firings_shown(admin_client):
-    # At a time of day that each day has: half past two is left out once in March.
-    html = add(admin_client, expression="30 4 * * *")
-    made = Schedule.objects.get()
-    assert (made.origin, made.expression, made.options) == (
+def test_adding_schedule_shows_upcoming_ticks(admin_client):
+    # Use a time that exists on every day; DST skips 02:30 once in March.
+    html = add_schedule(admin_client, expression="30 4 * * *")
+    schedule = Schedule.objects.get()
+    assert (schedule.origin, schedule.expression, schedule.options) == (
         "admin",
         "30 4 * * *",
         {"queue": "mail"},
@@ -84,31 +87,35 @@ def test_a_schedule_is_made_with_its_firings_shown(admin_client):
         for local, here, _ in table
     )
     before = database_now()
-    tick(made)
+    tick(schedule)
     assert Schedule.objects.get().next_tick > before
 
 
-def test_days_on_which_the_clock_is_changed_are_marked(admin_client):
-    add(
+def test_dst_transition_days_are_marked(admin_client):
+    add_schedule(
         admin_client,
         expression="30 2 29 3 *",
         starts_at_0="2026-01-01",
         starts_at_1="00:00",
     )
-    add(admin_client, name="other", expression="30 2 * 3 0L", tz="Europe/Berlin")
-    html = page(admin_client, url(Schedule.objects.get(name="other")))
+    add_schedule(
+        admin_client, name="other", expression="30 2 * 3 0L", tz="Europe/Berlin"
+    )
+    html = page(admin_client, schedule_url(Schedule.objects.get(name="other")))
     assert html.count("the clocks change that day") >= 15
-    assert "03:00:00 CEST" in html  # it is in the gap
+    assert "03:00:00 CEST" in html  # DST skips 02:30 on that day.
 
 
-def test_one_that_never_starts_leaves_the_others_to_be_seen(admin_client):
+def test_schedule_starting_in_far_future_does_not_break_pages(admin_client):
     never = {"starts_at_0": "9999-12-31", "starts_at_1": "15:59", "tz": "Asia/Tokyo"}
-    assert errors(add(admin_client, **never)) == ""
+    assert form_errors(add_schedule(admin_client, **never)) == ""
     assert "nightly" in page(admin_client, SCHEDULES)
-    assert "no upcoming ticks" in page(admin_client, url(Schedule.objects.get()))
+    assert "no upcoming ticks" in page(
+        admin_client, schedule_url(Schedule.objects.get())
+    )
 
 
-def test_one_for_all_time_is_shown_in_every_zone(admin_client, settings):
+def test_schedule_with_extreme_dates_renders_in_any_time_zone(admin_client, settings):
     settings.TIME_ZONE = "Pacific/Kiritimati"
     first, last = datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC)
     rule = every(hours=1, args=[1, 2], starts=first, ends=last)
@@ -116,31 +123,36 @@ def test_one_for_all_time_is_shown_in_every_zone(admin_client, settings):
     assert tick(schedule).jobs
     for origin in ("code", "admin"):
         Schedule.objects.update(origin=origin)
-        assert "9999-12-31" in page(admin_client, url(schedule))
+        assert "9999-12-31" in page(admin_client, schedule_url(schedule))
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
 def test_times_are_local(admin_client, settings, use_tz):
-    """Sent back as it was shown, a schedule begins when it did."""
+    """Submitting the displayed local time leaves the schedule's start unchanged."""
     settings.USE_TZ = use_tz
     rule = every(hours=1, args=[1, 2], starts=datetime(2026, 7, 1, 12, tzinfo=UTC))
     schedule = a_schedule(rule, origin="admin")
-    html = page(admin_client, url(schedule))
+    html = page(admin_client, schedule_url(schedule))
     shown = dict(re.findall(r'name="(starts_at_\d)" value="(.*?)"', html))
     assert shown == {"starts_at_0": "2026-07-01", "starts_at_1": "09:30:00"}
     assert html.count("Time zone: America/St_Johns") == 2
-    admin_client.post(url(schedule), typed(name="s", **shown))
+    admin_client.post(schedule_url(schedule), schedule_form_data(name="s", **shown))
     assert Schedule.objects.get().starts_at == schedule.starts_at
     Schedule.objects.update(origin="code")
-    html = page(admin_client, url(schedule))
-    assert line_of(html, "starts_at") == "2026-07-01 09:30:00 NDT"
+    html = page(admin_client, schedule_url(schedule))
+    assert field_text(html, "starts_at") == "2026-07-01 09:30:00 NDT"
     settings.USE_TZ = True
 
 
-def test_a_dedup_id_is_given_as_to_a_dispatch(admin_client):
-    for given in ('"mine"', '{"id": "mine", "ttl": 60}'):
+def test_dedup_option_accepts_string_or_object(admin_client):
+    for dedup_json in ('"mine"', '{"id": "mine", "ttl": 60}'):
         Schedule.objects.all().delete()
-        assert errors(add(admin_client, options=f'{{"dedup": {given}}}')) == ""
+        assert (
+            form_errors(
+                add_schedule(admin_client, options=f'{{"dedup": {dedup_json}}}')
+            )
+            == ""
+        )
         rows = Schedule.objects.filter(name="nightly")
         [(job, _)] = rows.run_now()
         assert row(job)["dedup_id"] == "mine"
@@ -184,27 +196,29 @@ def test_a_dedup_id_is_given_as_to_a_dispatch(admin_client):
         ({"name": "taken"}, "already exists"),
     ],
 )
-def test_what_can_not_be_is_refused(admin_client, values, why):
+def test_invalid_schedule_is_rejected(admin_client, values, why):
     a_schedule(name="taken")
-    assert why in errors(add(admin_client, **values)), values
+    assert why in form_errors(add_schedule(admin_client, **values)), values
     assert Schedule.objects.count() == 1
 
 
-def test_a_project_may_leave_fields_out_of_the_form(db):
+def test_form_subclass_can_exclude_fields(db):
     class Short(ScheduleForm):
         class Meta(ScheduleForm.Meta):
             exclude = ("cap",)
 
-    form = Short(typed())
+    form = Short(schedule_form_data())
     assert form.is_valid(), form.errors
 
 
-def test_a_change_leaves_what_workers_write(admin_client):
+def test_editing_keeps_fields_written_by_workers(admin_client):
     schedule = a_schedule(ago=STEP + HALF, problem="x", fired=5, last_job=7)
     before = Schedule.objects.get()
     html = admin_client.post(
-        url(schedule),
-        typed(name="s", kind="every", expression="3600", tz="UTC", args="[3, 4]"),
+        schedule_url(schedule),
+        schedule_form_data(
+            name="s", kind="every", expression="3600", tz="UTC", args="[3, 4]"
+        ),
         follow=True,
     ).content.decode()
     assert "changed successfully" in html
@@ -216,19 +230,20 @@ def test_a_change_leaves_what_workers_write(admin_client):
         "",
     )
     assert (after.created_at, after.since) == (before.created_at, before.since)
-    [job] = tick(schedule).jobs  # the tick that had passed still counts
+    [job] = tick(schedule).jobs  # The tick that was already due still fires.
     assert (job.args, job.queue) == ([3, 4], "mail")
     admin_client.post(
-        url(schedule), typed(name="s", kind="every", expression="7200", tz="UTC")
+        schedule_url(schedule),
+        schedule_form_data(name="s", kind="every", expression="7200", tz="UTC"),
     )
     assert Schedule.objects.get().since > before.since
 
 
-def shown_by(html):
+def get_form_snapshot(html):
     return unescape(re.search(r'name="shown" value="(.*?)"', html)[1])
 
 
-def test_a_new_one_has_the_projects_zone_and_suggests_tasks(admin_client, settings):
+def test_add_form_has_default_time_zone_and_task_suggestions(admin_client, settings):
     html = page(admin_client, f"{SCHEDULES}add/")
     assert f'name="tz" value="{settings.TIME_ZONE}"' in html
     assert re.search(r'name="task"[^>]* list="leasequeue-tasks"', html)
@@ -236,84 +251,101 @@ def test_a_new_one_has_the_projects_zone_and_suggests_tasks(admin_client, settin
 
 
 @pytest.mark.parametrize("origin", ["admin", "runtime"])
-def test_a_save_keeps_what_another_user_has_changed(admin_client, origin):
-    add(admin_client)
+def test_save_keeps_concurrent_changes_to_other_fields(admin_client, origin):
+    add_schedule(admin_client)
     Schedule.objects.update(origin=origin)
-    address = url(Schedule.objects.get())
-    shown = shown_by(page(admin_client, address))
-    admin_client.post(address, typed(shown=shown, args="[3, 4]", enabled=""))
+    change_url = schedule_url(Schedule.objects.get())
+    shown = get_form_snapshot(page(admin_client, change_url))
+    admin_client.post(
+        change_url, schedule_form_data(shown=shown, args="[3, 4]", enabled="")
+    )
     Schedule.objects.all().pause()
-    admin_client.post(address, typed(shown=shown, cap="5"))
+    admin_client.post(change_url, schedule_form_data(shown=shown, cap="5"))
     stored = Schedule.objects.get()
     assert (stored.args, stored.enabled, stored.cap) == ([3, 4], False, 5)
     assert stored.paused_at and stored.next_tick is None
     assert LogEntry.objects.latest("pk").get_change_message() == "Changed Cap."
 
 
-def test_two_edits_of_one_field_are_told(admin_client):
-    add(admin_client)
-    address = url(Schedule.objects.get())
-    shown = shown_by(page(admin_client, address))
-    admin_client.post(address, typed(shown=shown, cap="7", limit="9"))
-    html = admin_client.post(address, typed(shown=shown, cap="5")).content.decode()
-    assert "changed to 7 after" in errors(html) and Schedule.objects.get().cap == 7
-    admin_client.post(address, typed(shown=shown_by(html), cap="5"))
+def test_conflicting_edits_of_same_field_are_reported(admin_client):
+    add_schedule(admin_client)
+    change_url = schedule_url(Schedule.objects.get())
+    shown = get_form_snapshot(page(admin_client, change_url))
+    admin_client.post(change_url, schedule_form_data(shown=shown, cap="7", limit="9"))
+    html = admin_client.post(
+        change_url, schedule_form_data(shown=shown, cap="5")
+    ).content.decode()
+    assert "changed to 7 after" in form_errors(html) and Schedule.objects.get().cap == 7
+    admin_client.post(
+        change_url, schedule_form_data(shown=get_form_snapshot(html), cap="5")
+    )
     assert Schedule.objects.values_list("cap", "limit").get() == (5, 9)
 
 
-def test_a_schedule_can_be_disabled_and_enabled(admin_client):
-    add(admin_client)
-    made = Schedule.objects.get()
-    admin_client.post(url(made), typed(enabled=""))
-    tick(made)
+def test_disable_and_enable_schedule(admin_client):
+    add_schedule(admin_client)
+    schedule = Schedule.objects.get()
+    admin_client.post(schedule_url(schedule), schedule_form_data(enabled=""))
+    tick(schedule)
     assert Schedule.objects.get().state == "disabled"
     assert Schedule.objects.get().next_tick is None
-    admin_client.post(url(made), typed())
+    admin_client.post(schedule_url(schedule), schedule_form_data())
     before = database_now()
-    tick(made)
+    tick(schedule)
     assert Schedule.objects.get().next_tick > before
 
 
-def test_the_codes_schedules_are_to_look_at(admin_client):
+def test_schedules_defined_in_code_are_read_only(admin_client):
     code = {"origin": "code", "seen_at": DatabaseNow()}
     schedule = a_schedule(cron("0 3 * * *", args=[1, 2]), **code)
-    html = page(admin_client, url(schedule))
+    html = page(admin_client, schedule_url(schedule))
     assert 'name="_save"' not in html and "deletelink" not in html
-    assert line_of(html, "expression") == "0 3 * * *"
+    assert field_text(html, "expression") == "0 3 * * *"
     assert "no upcoming ticks" not in html
-    assert admin_client.post(url(schedule), typed()).status_code == 403
-    html = chosen(admin_client, "delete_selected", schedule)
+    assert (
+        admin_client.post(schedule_url(schedule), schedule_form_data()).status_code
+        == 403
+    )
+    html = run_action(admin_client, "delete_selected", schedule)
     assert "Cannot delete" in html and "comes from the code" in html
     assert "have permission" not in html
-    sure = {"action": "delete_selected", "_selected_action": schedule.pk, "post": "yes"}
-    admin_client.post(SCHEDULES, sure)
+    confirmation = {
+        "action": "delete_selected",
+        "_selected_action": schedule.pk,
+        "post": "yes",
+    }
+    admin_client.post(SCHEDULES, confirmation)
     assert Schedule.objects.get() == schedule
     for gone in ({"enabled": False}, {"enabled": True, "seen_at": DatabaseNow(-200)}):
         Schedule.objects.update(**gone)
-        assert "Are you sure" in chosen(admin_client, "delete_selected", schedule)
-        assert "deletelink" in page(admin_client, url(schedule))
+        assert "Are you sure" in run_action(admin_client, "delete_selected", schedule)
+        assert "deletelink" in page(admin_client, schedule_url(schedule))
 
 
-def test_a_broken_one_tells_what_is_wrong_instead_of_a_past_tick(admin_client):
+def test_broken_schedule_shows_problem_instead_of_past_tick(admin_client):
     schedule = a_schedule(ago=STEP + HALF, problem="No such task.")
-    assert "No such task." in line_of(page(admin_client, url(schedule)), "next_firing")
+    assert "No such task." in field_text(
+        page(admin_client, schedule_url(schedule)), "next_firing"
+    )
     html = page(admin_client, SCHEDULES)
     assert "No such task." in html and local_time(nth(schedule, 1)) not in html
 
 
-def test_actions(admin_client):
+def test_pause_resume_and_run_now_actions(admin_client):
     a, b = a_schedule(name="a"), a_schedule(name="b", args=[1])
-    assert "2 schedules paused." in chosen(admin_client, "pause", a, b)
+    assert "2 schedules paused." in run_action(admin_client, "pause", a, b)
     assert Schedule.objects.get(name="a").paused_by == "admin"
-    assert "0 schedules paused." in chosen(admin_client, "pause", a)
-    assert "1 schedule resumed." in chosen(admin_client, "resume", a)
-    html = chosen(admin_client, "run_now", a, b)
+    assert "0 schedules paused." in run_action(admin_client, "pause", a)
+    assert "1 schedule resumed." in run_action(admin_client, "resume", a)
+    html = run_action(admin_client, "run_now", a, b)
     job = Job.objects.get()
     assert (
         f"“a”: Job {job.pk} was dispatched."
     ) in html and "“b”: Arguments don" in html
     assert job.meta == {"run_by": "admin"}
-    assert f"“a”: Job {job.pk} has not finished." in chosen(admin_client, "run_now", a)
+    assert f"“a”: Job {job.pk} has not finished." in run_action(
+        admin_client, "run_now", a
+    )
     logged = LogEntry.objects.filter(object_id=a.pk).order_by("pk")
     assert [entry.change_message for entry in logged] == [
         "Paused.",
@@ -325,21 +357,21 @@ def test_actions(admin_client):
 def test_last_jobs_are_linked(admin_client):
     schedule = a_schedule(ago=STEP + HALF)
     [job] = tick(schedule).jobs
-    by_hand = JobFactory(schedule="s")
+    manual_job = JobFactory(schedule="s")
     JobFactory(schedule="other")
-    Schedule.objects.update(last_job=by_hand.pk)
-    html = page(admin_client, url(schedule))
-    for one in (job, by_hand):
-        assert f'<a href="/admin/leasequeue/job/{one.pk}/change/">' in html
+    Schedule.objects.update(last_job=manual_job.pk)
+    html = page(admin_client, schedule_url(schedule))
+    for linked_job in (job, manual_job):
+        assert f'<a href="/admin/leasequeue/job/{linked_job.pk}/change/">' in html
     assert "manual" in html
     [link] = re.findall(r'href="([^"]*\?schedule=[^"]*)"', html)
     rows = admin_client.get(link).context["cl"].result_list
-    assert {one.pk for one in rows} == {job.pk, by_hand.pk}
+    assert {linked_job.pk for linked_job in rows} == {job.pk, manual_job.pk}
     assert local_time(nth(schedule, 1)) in html
-    assert len(statements(admin_client, SCHEDULES)) < 8
+    assert len(page_queries(admin_client, SCHEDULES)) < 8
 
 
-def test_bad_rows_and_markup_are_shown_as_text(admin_client):
+def test_invalid_rows_render_with_markup_escaped(admin_client):
     bad = a_schedule(
         name=MARKUP,
         expression=MARKUP,
@@ -348,25 +380,25 @@ def test_bad_rows_and_markup_are_shown_as_text(admin_client):
         skipped_why=MARKUP,
         args=[MARKUP],
     )
-    for html in (page(admin_client, SCHEDULES), page(admin_client, url(bad))):
+    for html in (page(admin_client, SCHEDULES), page(admin_client, schedule_url(bad))):
         assert MARKUP not in html and "&lt;b&gt;" in html
 
 
 @pytest.mark.parametrize("origin", ["code", "admin"])
-def test_no_argument_turns_the_direction_of_the_text(admin_client, origin):
+def test_bidi_override_in_arguments_is_escaped(admin_client, origin):
     schedule = a_schedule(every(hours=1, args=["a\u202eb", 2]), origin=origin)
-    html = page(admin_client, url(schedule))
+    html = page(admin_client, schedule_url(schedule))
     assert "\u202e" not in html and r"a\u202eb" in html
 
 
-def test_the_list_counts_all_that_an_action_would_change(admin_client, monkeypatch):
+def test_list_count_is_not_capped(admin_client, monkeypatch):
     monkeypatch.setattr(base, "MOST", 1)
     a_schedule(name="a")
     a_schedule(name="b")
     assert admin_client.get(SCHEDULES).context["cl"].result_count == 2
 
 
-def test_who_may(client, django_user_model):
+def test_schedule_permissions(client, django_user_model):
     schedule = a_schedule(every(hours=1, args=[1, 2]))
     user = django_user_model.objects.create_user("ann", password="x", is_staff=True)
     client.force_login(user)
@@ -380,4 +412,4 @@ def test_who_may(client, django_user_model):
         html = page(client, SCHEDULES)
         assert set(re.findall(r'<option value="(\w+)"', html)) == actions
         page(client, f"{SCHEDULES}add/", 403)
-        assert 'name="_save"' not in page(client, url(schedule))
+        assert 'name="_save"' not in page(client, schedule_url(schedule))

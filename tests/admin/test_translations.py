@@ -1,4 +1,4 @@
-"""Each text that the admin shows can be translated, and has been, into German."""
+"""Tests that all admin strings are translatable and that the German catalog is used."""
 
 import re
 
@@ -7,22 +7,22 @@ from django.contrib.admin.models import CHANGE, LogEntry
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Queue, Schedule, Tally
-from tests.admin.pages import page, step_of
-from tests.admin.pseudo_language import spoken, unmarked
+from tests.admin.pages import create_step, page
+from tests.admin.pseudo_language import untranslated_strings, use_pseudo_language
 from tests.browser.pages import answers
 from tests.support.factories import JobFactory, make_worker
 from tests.support.scheduling import a_schedule
 
-# What rows hold, all of it made of such words, and times with their zones; names in the
-# admin that are no words of a language: "id", the value of a column, as JSON has them.
-DATA = re.compile(
+# Matches text that needs no translation: the fixture data (which starts with "data"),
+# time zones, and technical values such as "Id", raw column values and JSON literals.
+UNTRANSLATABLE_PATTERN = re.compile(
     r"\bdata\w*|\btests(\.\w+)+|\badmin\b|\b(UTC|NST|NDT|Id|null|true|false)\b"
     r"|America/St_Johns|\bfinished\b|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 )
-# Of Django's own, which marks it nowhere.
-DJANGOS = {"Search"}
-HIDDEN = re.compile(r'<input type="hidden" name="(\w+)" value="([^"]*)">')
-FORM = {
+# Django itself doesn't mark these strings for translation.
+UNMARKED_IN_DJANGO = {"Search"}
+HIDDEN_INPUT_PATTERN = re.compile(r'<input type="hidden" name="(\w+)" value="([^"]*)">')
+FORM_DATA = {
     "name": "data",
     "task": "tests.tasks.add",
     "kind": "cron",
@@ -46,14 +46,14 @@ STATES = (
 
 
 @pytest.fixture(autouse=True)
-def no_queues_of_tasks(monkeypatch):
-    """Their names are data, and depend on which tests were imported."""
+def no_declared_queues(monkeypatch):
+    """Hide the queues declared by tasks, which depend on which tests were imported."""
     monkeypatch.setattr("django_leasequeue.admin.queues.declared_queues", set)
 
 
 @pytest.fixture
-def rows(admin_user):
-    """Rows of every kind, with something in each column."""
+def sample_rows(admin_user):
+    """Create rows of every model and state, with all columns filled in."""
     for number, state in enumerate(STATES):
         job = JobFactory(
             **({} if state == "pending" else {state: True}),
@@ -77,7 +77,7 @@ def rows(admin_user):
             errors = [{**error, "attempt": 2, "worker": "data", "times": 3}]
             Job.objects.filter(pk=job.pk).update(errors=errors)
         if job.claims:
-            step_of(job, name="data", result="data", worker="data")
+            create_step(job, name="data", result="data", worker="data")
     LogEntry.objects.log_actions(
         admin_user.pk, [job], CHANGE, change_message="data", single_object=True
     )
@@ -106,59 +106,65 @@ def rows(admin_user):
         Schedule.objects.filter(pk=schedule.pk).update(**changes)
 
 
-def test_every_text_of_a_page_is_marked(admin_client, rows):
-    wrong = {}
-    with spoken():
-        found = answers(admin_client, "/admin/leasequeue/")
-    assert len(found) > 20
-    for path, answer in found.items():
-        look(wrong, path, answer)
-    assert not wrong
+def test_all_page_text_is_translatable(admin_client, sample_rows):
+    untranslated = {}
+    with use_pseudo_language():
+        responses = answers(admin_client, "/admin/leasequeue/")
+    assert len(responses) > 20
+    for path, response in responses.items():
+        collect_untranslated(untranslated, path, response)
+    assert not untranslated
 
 
 @pytest.mark.parametrize("model", ["job", "queue", "schedule"])
-def test_every_text_of_an_answer_is_marked(admin_client, rows, model):
-    """What each action asks and tells, of rows of every kind."""
+def test_all_action_text_is_translatable(admin_client, sample_rows, model):
+    """Check each action's confirmation page and messages, for rows in every state."""
     url = f"/admin/leasequeue/{model}/"
     listed = admin_client.get(url).context
     ids = [row.pk for row in listed["cl"].result_list]
-    wrong = {}
-    with spoken():
+    untranslated = {}
+    with use_pseudo_language():
         for name, _ in listed["action_form"].fields["action"].choices:
             data = {"action": name, "_selected_action": ids}
-            answer = admin_client.post(url, data, follow=True)
-            look(wrong, name, answer)
-            hidden = dict(HIDDEN.findall(answer.content.decode()))
+            response = admin_client.post(url, data, follow=True)
+            collect_untranslated(untranslated, name, response)
+            hidden = dict(HIDDEN_INPUT_PATTERN.findall(response.content.decode()))
             if "jobs" in hidden:
-                told = admin_client.post(url, hidden, follow=True)
-                assert list(told.context["messages"]), name
-                look(wrong, name, told)
-    assert not wrong
+                result = admin_client.post(url, hidden, follow=True)
+                assert list(result.context["messages"]), name
+                collect_untranslated(untranslated, name, result)
+    assert not untranslated
 
 
-def test_every_text_of_the_dashboards_answers_is_marked(admin_client, rows):
+def test_all_dashboard_messages_are_translatable(admin_client, sample_rows):
     url = "/admin/leasequeue/job/dashboard/"
-    wrong = {}
-    with spoken():
+    untranslated = {}
+    with use_pseudo_language():
         for verb in ("resume", "resume", "pause"):
             data = {"queue": "data", "verb": verb}
-            look(wrong, verb, admin_client.post(url, data, follow=True))
-    assert not wrong
+            collect_untranslated(
+                untranslated, verb, admin_client.post(url, data, follow=True)
+            )
+    assert not untranslated
 
 
 @pytest.mark.parametrize("model", ["queue", "schedule"])
-def test_every_text_of_a_form_is_marked(admin_client, model):
+def test_all_form_text_is_translatable(admin_client, model):
     url = f"/admin/leasequeue/{model}/add/"
-    wrong = {}
-    with spoken():
-        for data in ({}, FORM, FORM):
-            look(wrong, url, admin_client.post(url, data, follow=True))
-        look(wrong, url, admin_client.post(url, {**FORM, "options": "[]"}))
-    assert not wrong
+    untranslated = {}
+    with use_pseudo_language():
+        for data in ({}, FORM_DATA, FORM_DATA):
+            collect_untranslated(
+                untranslated, url, admin_client.post(url, data, follow=True)
+            )
+        collect_untranslated(
+            untranslated, url, admin_client.post(url, {**FORM_DATA, "options": "[]"})
+        )
+    assert not untranslated
 
 
-def test_german(admin_client, rows, settings):
-    """The catalog that comes with the package is found and used."""
+def test_german(admin_client, sample_rows, settings):
+    """The German catalog shipped with the package is found and used."""
     settings.LANGUAGE_CODE = "de"
     html = page(admin_client, "/admin/leasequeue/job/")
     for text in (
@@ -173,10 +179,10 @@ def test_german(admin_client, rows, settings):
     assert "Seine Warteschlange „data“ ist seit" in html
 
 
-def look(wrong, where, response):
-    """Note what is neither marked nor data."""
-    assert response.status_code in (200, 302), where
-    for text in unmarked(response.content.decode()):
-        rest = DATA.sub("", text)
-        if re.search(r"[^\W\d_]", rest) and text not in DJANGOS:
-            wrong.setdefault(text, where)
+def collect_untranslated(untranslated, source, response):
+    """Record each string in the response that is neither translatable nor data."""
+    assert response.status_code in (200, 302), source
+    for text in untranslated_strings(response.content.decode()):
+        rest = UNTRANSLATABLE_PATTERN.sub("", text)
+        if re.search(r"[^\W\d_]", rest) and text not in UNMARKED_IN_DJANGO:
+            untranslated.setdefault(text, source)

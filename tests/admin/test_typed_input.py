@@ -1,22 +1,22 @@
-"""The admin refuses input with two readings, and names both."""
+"""Tests that the admin rejects ambiguous input and names both interpretations."""
 
 from html import unescape
 
 import pytest
 
 from django_leasequeue.models import Schedule
-from tests.admin.pages import JOBS, listed
-from tests.admin.test_schedules import add, errors
+from tests.admin.pages import JOBS, listed_ids
+from tests.admin.test_schedules import add_schedule, form_errors
 from tests.support.factories import JobFactory
 from tests.support.job_rows import row
 
 
 @pytest.fixture(autouse=True)
-def _berlin(settings):
+def _berlin_time_zone(settings):
     settings.TIME_ZONE = "Europe/Berlin"
 
 
-def test_the_change_form(admin_client):
+def test_job_change_form_rejects_ambiguous_input(admin_client):
     job = JobFactory()
     before = row(job)
     for field, text, message in [
@@ -26,42 +26,46 @@ def test_the_change_form(admin_client):
         ("kwargs", '{"a": 1, "b": 2, "a": 3}', "repeated, with 1 and 3"),
     ]:
         response = admin_client.post(f"{JOBS}{job.pk}/modify/", {field: text})
-        assert message in errors(response.content.decode())
+        assert message in form_errors(response.content.decode())
     assert row(job) == before
 
 
-def test_the_list_says_why_it_dropped_a_filter(admin_client):
+def test_list_explains_ignored_filter(admin_client):
     response = admin_client.get(JOBS, {"ended_until": "2025-03-30T02:30"}, follow=True)
     [message] = response.context["messages"]
     assert "does not exist in Europe/Berlin" in str(message)
 
 
-def test_a_label_with_an_underscore_is_no_id(admin_client):
+def test_search_term_with_underscore_is_not_parsed_as_id(admin_client):
     JobFactory(pk=202401)
     job = JobFactory(group="import_2024_01")
-    assert listed(admin_client, "?q=2024_01") == [job.pk]
+    assert listed_ids(admin_client, "?q=2024_01") == [job.pk]
 
 
-def test_the_schedule_form(admin_client, settings):
+def test_schedule_form_rejects_ambiguous_input(admin_client, settings):
     def starting(date, time):
-        return errors(add(admin_client, starts_at_0=date, starts_at_1=time))
+        return form_errors(
+            add_schedule(admin_client, starts_at_0=date, starts_at_1=time)
+        )
 
     assert "2049-01-02 or 2049-02-01" in starting("01/02/2049", "08:00")
-    html = add(admin_client, options='{"dedup": {"id": "a", "replace": "False"}}')
-    assert "replace must be True or False" in errors(html)
+    html = add_schedule(
+        admin_client, options='{"dedup": {"id": "a", "replace": "False"}}'
+    )
+    assert "replace must be True or False" in form_errors(html)
     settings.USE_TZ = False
     assert "occurs twice" in starting("2049-10-31", "02:30")
     assert not Schedule.objects.exists()
 
 
-def test_slashes_are_accepted_where_the_calendar_writes_them(admin_client, settings):
+def test_slash_date_is_accepted_in_matching_locale(admin_client, settings):
     settings.LANGUAGE_CODE = "en-gb"
-    add(admin_client, starts_at_0="01/02/2049", starts_at_1="08:00")
+    add_schedule(admin_client, starts_at_0="01/02/2049", starts_at_1="08:00")
     assert Schedule.objects.get().starts_at.month == 2
 
 
-def test_a_step_that_is_too_large_is_stored_with_a_warning(admin_client):
-    html = unescape(add(admin_client, expression="*/90 * * * *"))
+def test_oversized_cron_step_is_saved_with_warning(admin_client):
+    html = unescape(add_schedule(admin_client, expression="*/90 * * * *"))
     assert Schedule.objects.get().expression == "*/90 * * * *"
-    # As a message, and above the next ticks.
+    # The warning appears both as a message and above the upcoming ticks.
     assert html.count("The step in */90 is too large") == 2

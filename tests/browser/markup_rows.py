@@ -3,7 +3,7 @@
 import itertools
 
 from django_leasequeue.models import Job, Queue, Schedule
-from tests.admin.pages import step_of
+from tests.admin.pages import create_step
 from tests.support.factories import JobFactory, make_worker
 from tests.support.scheduling import a_schedule
 
@@ -49,7 +49,7 @@ def fill():
             errors=[ERROR, MARKUP, {"traceback": MARKUP}],
         )
         if job.claims:
-            step_of(job, name=MARKUP, result=MARKUP, worker=MARKUP)
+            create_step(job, name=MARKUP, result=MARKUP, worker=MARKUP)
     make_worker(name=MARKUP, host=MARKUP, queues=[MARKUP], tasks=[MARKUP])
     make_worker(name="lost:7:abc")
     for name in (MARKUP, "mail"):

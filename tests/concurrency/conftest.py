@@ -1,4 +1,4 @@
-"""Fixtures of the tests of races."""
+"""Fixtures for the concurrency tests."""
 
 import sys
 
@@ -8,8 +8,11 @@ from tests.support.helpers import DEADLINE
 
 
 @pytest.fixture(autouse=True)
-def patience(monkeypatch):
-    """No thread gives up because a machine is busy; a test that wants that sets a limit itself."""
+def extend_time_limits(monkeypatch):
+    """Raise retry and time limits so that a busy machine doesn't make threads give up.
+
+    Tests that need a timeout set their own limit.
+    """
     for name, module in list(sys.modules.items()):
         for limit in ("RERUN_FOR", "TIME_LIMIT"):
             if name.startswith("django_leasequeue.") and hasattr(module, limit):

@@ -1,4 +1,4 @@
-"""What dead versions of rows cost the claims while an old snapshot keeps them (PostgreSQL)."""
+"""Tests for the cost of claims while an old snapshot retains dead tuples (PostgreSQL)."""
 
 import contextlib
 
@@ -16,14 +16,14 @@ BATCH, BATCHES, RENEWALS = 250, 8, 2
 
 
 @pytest.fixture(autouse=True)
-def keeps_versions():
+def require_postgresql():
     if connection.vendor != "postgresql":
         pytest.skip("elsewhere old versions are kept apart from the new ones")
 
 
 @contextlib.contextmanager
 def old_snapshot():
-    """A long transaction: no version of a row that it could see may go."""
+    """Hold a transaction open so that the row versions it can see aren't cleaned up."""
     with new_connection() as other, other.cursor() as cursor:
         cursor.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         cursor.execute("SELECT COUNT(*) FROM leasequeue_job")
@@ -32,7 +32,7 @@ def old_snapshot():
 
 
 def run_batch():
-    """Put a batch of jobs with some arguments through claim, renewals and settle."""
+    """Create a batch of jobs with sizeable arguments, then claim, renew and settle them."""
     multiply(JobFactory(args=["x" * 500]), BATCH - 1, using="default")
     jobs = claim(BATCH)
     assert len(jobs) == BATCH
@@ -42,7 +42,7 @@ def run_batch():
 
 
 def pages_read():
-    """Return how many pages of the job table and its indexes this session has looked at."""
+    """Return how many pages of the job table and its indexes have been read so far."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_stat_force_next_flush()")
         cursor.execute(
@@ -53,28 +53,28 @@ def pages_read():
     return pages
 
 
-def pages_of_a_claim():
-    """Return how many pages a claim of one job looks at."""
+def pages_read_by_claim():
+    """Return how many pages are read to claim one job."""
     job = JobFactory()
     before = pages_read()
     claimed = claim(1, expired=False)
     pages = pages_read() - before
-    assert [one.id for one in claimed] == [job.id]
-    Job.objects.settle([(one, Succeeded("null")) for one in claimed])
+    assert [claimed_job.id for claimed_job in claimed] == [job.id]
+    Job.objects.settle([(claimed_job, Succeeded("null")) for claimed_job in claimed])
     return pages
 
 
-def test_160_dead_versions_slow_a_claim_in_proportion_and_no_longer_than_they_are_kept():
-    """A claim looks past what was claimed before, a page for several; then that is over."""
+def test_dead_tuples_slow_claims_linearly_and_only_while_retained():
+    """A claim skips dead tuples at less than a page each, and recovers afterwards."""
     run_batch()
-    usual = pages_of_a_claim()
+    baseline_pages = pages_read_by_claim()
     with old_snapshot():
         for _ in range(BATCHES):
             run_batch()
-        kept = pages_of_a_claim()
+        bloated_pages = pages_read_by_claim()
         dead = BATCH * BATCHES
-        # As many as there are, once for each look at the lane, not for each job or renewal.
-        assert kept - usual < dead, (usual, kept)
-    # The first reader marks them as dead for all who come after, once no other's
-    # snapshot (as of an ANALYZE that the server began itself) keeps them.
-    eventually(lambda: pages_of_a_claim() <= 2 * usual + 20)
+        # Each dead tuple is visited once per index scan of the queue, not once per job or renewal.
+        assert bloated_pages - baseline_pages < dead, (baseline_pages, bloated_pages)
+    # The first reader marks the tuples as dead for later readers, once no other
+    # snapshot (such as that of an automatic ANALYZE) retains them.
+    eventually(lambda: pages_read_by_claim() <= 2 * baseline_pages + 20)

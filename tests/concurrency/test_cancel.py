@@ -1,4 +1,4 @@
-"""Cancel beside workers and other people's locks."""
+"""Tests for cancel() racing with workers and row locks."""
 
 import pytest
 from django.conf import settings
@@ -12,69 +12,69 @@ from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, in_thread, paused
 from tests.support.job_rows import claim, locked, row
 
-one_lock = pytest.mark.skipif(
+requires_row_locks = pytest.mark.skipif(
     settings.DATABASE == "sqlite", reason="one lock for the whole file"
 )
 
 
 def cancel(*jobs):
-    done = Job.objects.filter(pk__in=[job.pk for job in jobs]).cancel()
-    return {kind: ids for kind, ids in done._asdict().items() if ids}
+    result = Job.objects.filter(pk__in=[job.pk for job in jobs]).cancel()
+    return {kind: ids for kind, ids in result._asdict().items() if ids}
 
 
-@one_lock
-def test_case_178_a_locked_row_holds_up_no_other_row():
-    """500 are chosen: one is locked, one is removed meanwhile, one has just ended."""
+@requires_row_locks
+def test_locked_row_does_not_block_other_rows():
+    """Of 500 selected jobs, one is locked, one is deleted and one finishes meanwhile."""
     Job.objects.bulk_create(
         Job(task="t", queue="q", run_at=DatabaseNow(), created_at=DatabaseNow())
         for _ in range(497)
     )
     held, gone, ended = JobFactory(), JobFactory(), JobFactory()
-    real = _cancel
+    original = _cancel
 
     def changed_meanwhile(*arguments):
         Job.objects.filter(pk=gone.pk).delete()
         end = {"status": "succeeded", "finished_at": DatabaseNow()}
         Job.objects.filter(pk=ended.pk).update(**end)
-        return real(*arguments)
+        return original(*arguments)
 
     with locked([held]), pytest.MonkeyPatch.context() as patch:
         patch.setattr(cancel_module, "_cancel", changed_meanwhile)
-        told = cancel(*Job.objects.all())
-    assert len(told.pop("cancelled")) == 497
-    assert told == {"busy": {held.pk}, "gone": {gone.pk}, "unchanged": {ended.pk}}
+        result = cancel(*Job.objects.all())
+    assert len(result.pop("cancelled")) == 497
+    assert result == {"busy": {held.pk}, "gone": {gone.pk}, "unchanged": {ended.pk}}
     assert row(held)["status"] == "pending"
 
 
-def test_a_job_that_is_claimed_between_the_looks():
-    """It waits when it is chosen, runs when it is looked at, and is asked."""
+def test_job_claimed_after_selection_gets_cancel_request():
+    """A job that was pending when selected but is running now is asked to stop."""
     job = JobFactory()
     with (
         paused(cancel_module, "_cancel") as pause,
-        in_thread(lambda: cancel(job)) as one,
+        in_thread(lambda: cancel(job)) as thread,
     ):
         pause.wait()
         claim()
         pause.resume()
-        assert one.result() == {"requested": {job.pk}}
+        assert thread.result() == {"requested": {job.pk}}
     assert row(job)["cancel_requested_at"] is not None
 
 
-@one_lock
-def test_a_job_whose_claim_is_under_way_when_it_is_asked():
-    """It waits again, and a worker has taken it but not committed: the request waits."""
+@requires_row_locks
+def test_cancel_request_waits_for_uncommitted_claim():
+    """If the job is released and claimed again, the request waits for that claim's commit."""
     job = JobFactory()
     (held,) = claim()
-    with caller() as person, caller() as worker:
-        person.begin()
-        assert person.do(cancel, job) == {"requested": {job.pk}}
+    with caller() as canceller, caller() as worker:
+        canceller.begin()
+        assert canceller.do(cancel, job) == {"requested": {job.pk}}
         assert Job.objects.release(held.token) == {job.pk}
         worker.begin()
         assert len(worker.do(claim)) == 1
-        asking = person.start_commit()
-        person.wait_until_blocked()
+        commit_future = canceller.start_commit()
+        canceller.wait_until_blocked()
         worker.commit()
-        asking.result(DEADLINE)
+        commit_future.result(DEADLINE)
     after = row(job)
     assert after["status"] == "running"
     assert after["cancel_requested_at"] is not None

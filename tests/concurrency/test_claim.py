@@ -1,6 +1,6 @@
-"""Claims by several workers at once, and beside rows that others keep locked.
+"""Tests for concurrent claims, and for claims while other sessions hold row locks.
 
-Each was seen to fail with the line that it watches taken out of the package: see the notes.
+Each test was verified to fail when the safeguard it covers is removed.
 """
 
 import logging
@@ -29,27 +29,27 @@ from tests.support.helpers import (
 from tests.support.job_rows import claim, claim_under_way, ids, isolation, locked, row
 from tests.tasks import add
 
-one_lock = pytest.mark.skipif(
+requires_no_row_locks = pytest.mark.skipif(
     "connection.features.has_select_for_update", reason="each row has a lock of its own"
 )
-has_row_locks = pytest.mark.skipif(
+requires_row_locks = pytest.mark.skipif(
     "not connection.features.has_select_for_update",
     reason="one lock for the whole file",
 )
 
 
-def make(count, **options):
-    """Pending jobs, quickly."""
+def create_jobs(count, **options):
+    """Create `count` pending jobs in bulk."""
     Job.objects.dispatch_many(add.spec(number, 0) for number in range(count))
     if options:
         Job.objects.update(**options)
 
 
-class Watched:
-    """A claim in a thread of its own, of which the test can await a statement."""
+class ObservedClaim:
+    """A claim to run in a thread, which lets the test wait for a given SQL statement."""
 
-    def __init__(self, word, skip_locked=True):
-        self.word, self.skip_locked = word, skip_locked
+    def __init__(self, keyword, skip_locked=True):
+        self.keyword, self.skip_locked = keyword, skip_locked
         self.sent = queue.Queue()
 
     def __call__(self):
@@ -58,45 +58,45 @@ class Watched:
             return ids(claim(expired=False))
 
     def watch(self, execute, sql, params, many, context):
-        if self.word in sql:
+        if self.keyword in sql:
             self.sent.put(sql)
         return execute(sql, params, many, context)
 
     def wait(self):
-        """Return the first statement with the word, once it is about to be sent."""
+        """Wait until a statement with the keyword is about to run, and return its SQL."""
         return self.sent.get(timeout=DEADLINE)
 
 
-def recovers_at_once(count, monkeypatch):
-    """Let a look for leases that are past take so many."""
+def set_recovery_batch_size(count, monkeypatch):
+    """Set how many expired leases one claim may recover."""
     monkeypatch.setattr(recovery, "_MAX_RECOVERED", count)
 
 
-def under_way(trait):
-    """Hold the first claim that has rows, or recovers them, while it has them locked."""
+def pause_with_rows_locked(trait):
+    """Pause the first claim or recovery that gets rows while it holds their locks."""
     if trait == "expired":
         return paused(db, "lock_available", after=True)
     return claim_under_way()
 
 
 def claim_all(number, limit=3):
-    """Claim until nothing is left; returns the ids in the order in which they came."""
+    """Claim until no jobs are left and return their ids in claim order."""
     taken = []
     while Job.objects.pending().exists() or Job.objects.expired().exists():
         taken += ids(claim(limit))
     return taken
 
 
-def test_no_job_twice():
-    """Eight workers that all get some empty the queue: each job is claimed once.
+def test_no_job_is_claimed_twice():
+    """Eight workers share the queue, and each job is claimed exactly once.
 
-    Fails with a take() that does not lock and an update without its guard on the status.
+    Fails if the claim takes no lock and its UPDATE doesn't check the status.
     """
-    make(120)
+    create_jobs(120)
     gate = threading.Barrier(8)
 
     def work(number):
-        # No worker goes on before all have some.
+        # Each worker waits until all of them have claimed some jobs.
         first = eventually(lambda: ids(claim(3)))
         gate.wait(DEADLINE)
         return first + claim_all(number)
@@ -107,10 +107,10 @@ def test_no_job_twice():
     assert set(Job.objects.values_list("claims", "status")) == {(1, Status.RUNNING)}
 
 
-def test_no_lost_job_twice():
-    """Leases that are past are recovered once each, however many workers look.
+def test_no_expired_lease_is_recovered_twice():
+    """Each expired lease is recovered once, however many workers poll.
 
-    Fails with a take() that does not lock and an update without the former token.
+    Fails if the claim takes no lock and its UPDATE doesn't check the previous token.
     """
     jobs = JobFactory.create_batch(40, expired=True)
     shares = together(6, claim_all)
@@ -118,8 +118,8 @@ def test_no_lost_job_twice():
     assert set(Job.objects.values_list("claims", "recoveries")) == {(2, 1)}
 
 
-def test_order_beside_dispatches():
-    """What one worker claims of a lane comes in order, while a caller dispatches into it."""
+def test_claim_order_with_concurrent_dispatches():
+    """One worker claims jobs in order while another thread dispatches more."""
     stop = threading.Event()
 
     def dispatch():
@@ -139,44 +139,44 @@ def test_order_beside_dispatches():
     assert taken == list(Job.objects.order_by("id").values_list("id", flat=True))
 
 
-@has_row_locks
+@requires_row_locks
 @pytest.mark.parametrize("limit", [2, 10, 30])
 @pytest.mark.parametrize("trait", ["pending", "expired"])
-def test_a_claim_locks_only_the_rows_it_takes(limit, trait, monkeypatch):
-    """While one is under way, another gets all that is left, in a small table, too.
+def test_claim_locks_only_rows_it_takes(limit, trait, monkeypatch):
+    """During one claim, another claim gets all remaining jobs, even in a small table.
 
-    Fails on MySQL, which sorts there and locks every candidate, without FORCE INDEX.
+    Without FORCE INDEX this fails on MySQL, which sorts and locks every candidate.
     """
-    make(80)
+    create_jobs(80)
     if trait == "expired":
         claim()
         Job.objects.update(processing_until=DatabaseNow(-1))
-    with connection.cursor() as cursor:  # the counts by which a plan is chosen
+    with connection.cursor() as cursor:  # Update the planner statistics.
         table = "TABLE " if connection.vendor == "mysql" else ""
         cursor.execute(f"ANALYZE {table}leasequeue_job")
-    look = trait == "expired"
-    recovers_at_once(limit, monkeypatch)
+    recover_expired = trait == "expired"
+    set_recovery_batch_size(limit, monkeypatch)
     with (
-        under_way(trait) as pause,
-        in_thread(lambda: ids(claim(limit, expired=look))) as first,
+        pause_with_rows_locked(trait) as pause,
+        in_thread(lambda: ids(claim(limit, expired=recover_expired))) as first,
     ):
         pause.wait()
-        recovers_at_once(80, monkeypatch)
-        others = ids(claim(expired=look))
+        set_recovery_batch_size(80, monkeypatch)
+        others = ids(claim(expired=recover_expired))
         pause.resume()
         assert len(first.result()) == limit
     assert len(others) == Job.objects.count() - limit
 
 
-@has_row_locks
-def test_003_locked_rows_are_passed_over():
-    """A session keeps the first fifty locked: three workers take the others and wait for none.
+@requires_row_locks
+def test_locked_rows_are_skipped():
+    """While 50 rows are locked, three workers claim the others without waiting.
 
-    Fails, by the deadline, without SKIP LOCKED.
+    Times out without SKIP LOCKED.
     """
-    make(80)
-    found = list(Job.objects.order_by("id"))
-    kept, free = found[:50], found[50:]
+    create_jobs(80)
+    jobs = list(Job.objects.order_by("id"))
+    kept, free = jobs[:50], jobs[50:]
     with locked(kept):
         shares = together(3, lambda number: ids(claim(10)))
         assert sorted(job for share in shares for job in share) == ids(free)
@@ -184,31 +184,30 @@ def test_003_locked_rows_are_passed_over():
     assert sorted(ids(claim())) == ids(kept)
 
 
-@has_row_locks
-def test_003_locked_lost_rows_are_passed_over():
-    """The same for leases that are past."""
+@requires_row_locks
+def test_locked_expired_rows_are_skipped():
     kept, free = JobFactory.create_batch(2, expired=True)
     with locked([kept]):
         assert ids(claim()) == [free.pk]
     assert ids(claim()) == [kept.pk]
 
 
-@one_lock
-def test_003_a_locked_file_is_waited_for():
-    """Where there is one lock for all, a claim waits for it and then gets its jobs."""
-    make(3)
-    with locked([]) as let_go, in_thread(claiming := Watched("UPDATE")) as worker:
+@requires_no_row_locks
+def test_claim_waits_for_locked_sqlite_file():
+    """Without row locks, a claim waits for the database lock and then gets its jobs."""
+    create_jobs(3)
+    with locked([]) as unlock, in_thread(claiming := ObservedClaim("UPDATE")) as worker:
         claiming.wait()
         assert worker.is_running
-        let_go()
+        unlock()
         assert len(worker.result()) == 3
 
 
 @pytest.mark.parametrize("trait", ["pending", "expired"])
-def test_009_another_was_faster(trait, caplog):
-    """Worker A has seen the candidates; B claims them all; A gets nothing, and no error.
+def test_claim_returns_nothing_if_another_worker_was_faster(trait, caplog):
+    """Worker B claims all of worker A's candidates; A gets no jobs and no error.
 
-    Fails with candidates read by lanes() taken without a look at their state.
+    Fails if the candidates are claimed without checking their state again.
     """
     expired = trait == "expired"
     JobFactory.create_batch(3, **({trait: True} if expired else {}))
@@ -227,17 +226,17 @@ def test_009_another_was_faster(trait, caplog):
     ]
 
 
-@has_row_locks
+@requires_row_locks
 @pytest.mark.parametrize("trait", ["pending", "expired"])
-def test_009_paused_between_read_and_mark(trait, monkeypatch):
-    """Worker A holds its candidates locked; B gets others or nothing, and A gets its own.
+def test_claim_paused_between_lock_and_update_keeps_its_rows(trait, monkeypatch):
+    """While worker A has its candidates locked, worker B gets only the other jobs.
 
-    Fails with a take() that does not lock.
+    Fails if the claim takes no lock.
     """
     JobFactory.create_batch(3, **({trait: True} if trait == "expired" else {}))
-    recovers_at_once(2, monkeypatch)
+    set_recovery_batch_size(2, monkeypatch)
     with (
-        under_way(trait) as pause,
+        pause_with_rows_locked(trait) as pause,
         in_thread(lambda: ids(claim(2, expired=trait == "expired"))) as first,
     ):
         pause.wait()
@@ -249,17 +248,17 @@ def test_009_paused_between_read_and_mark(trait, monkeypatch):
     assert set(Job.objects.values_list("status", flat=True)) == {Status.RUNNING}
 
 
-LEVELS = ["read committed", "repeatable read", "serializable"]
+ISOLATION_LEVELS = ["read committed", "repeatable read", "serializable"]
 
 
-@has_row_locks
-@pytest.mark.parametrize("level", LEVELS)
-def test_010_any_isolation_level(level, caplog):
-    """Claim, renewal, outcome and recovery at once: every job ends once, unharmed.
+@requires_row_locks
+@pytest.mark.parametrize("level", ISOLATION_LEVELS)
+def test_every_job_finishes_once_at_any_isolation_level(level, caplog):
+    """With concurrent claims, renewals, settles and recoveries, each job finishes once.
 
-    Whatever the database refuses at that level is run again unseen.
+    Serialization failures are retried without logging a warning.
     """
-    make(90)
+    create_jobs(90)
     JobFactory.create_batch(30, expired=True)
 
     def work(number):
@@ -271,14 +270,14 @@ def test_010_any_isolation_level(level, caplog):
                     renewed, lost, busy = Job.objects.renew(job.token)
                     assert renewed | busy == set(ids(held))
                     assert not lost
-                left = [(job, Succeeded("1")) for job in held]
-                while left:
-                    settled = Job.objects.settle(left)
-                    verdicts = [answer.verdict.value for answer in settled]
+                unsettled = [(job, Succeeded("1")) for job in held]
+                while unsettled:
+                    settled = Job.objects.settle(unsettled)
+                    verdicts = [result.verdict.value for result in settled]
                     assert set(verdicts) <= {"written", "busy"}
-                    left = [
+                    unsettled = [
                         pair
-                        for pair, verdict in zip(left, verdicts, strict=True)
+                        for pair, verdict in zip(unsettled, verdicts, strict=True)
                         if verdict == "busy"
                     ]
                 done += ids(held)
@@ -294,12 +293,12 @@ def test_010_any_isolation_level(level, caplog):
     ]
 
 
-@pytest.mark.parametrize("level", LEVELS[:2])
-def test_005_producers_never_suffer_from_polling(level):
-    """Producers insert in their own transactions while workers poll an almost empty table.
+@pytest.mark.parametrize("level", ISOLATION_LEVELS[:2])
+def test_polling_does_not_block_or_deadlock_producers(level):
+    """Producers insert in transactions while workers poll an almost empty table.
 
-    No producer sees a deadlock or waits for a worker: a claim locks the rows it takes, and
-    no gap behind them. Fails at repeatable read on InnoDB if claims are made at that level.
+    No producer deadlocks or waits for a worker, because a claim locks only the rows it
+    takes and no gaps. Fails on InnoDB if claims run at REPEATABLE READ.
     """
     stop = threading.Event()
     count = 4
@@ -328,12 +327,12 @@ def test_005_producers_never_suffer_from_polling(level):
     assert len(taken) == len(set(taken)) == Effect.objects.count() == count * 15
 
 
-@has_row_locks
-@pytest.mark.parametrize("level", LEVELS[:2])
-def test_005_a_claim_leaves_no_lock_behind_its_rows(level):
-    """While a claim is under way, others insert behind, before and between its rows at once.
+@requires_row_locks
+@pytest.mark.parametrize("level", ISOLATION_LEVELS[:2])
+def test_claim_takes_no_gap_locks(level):
+    """During a claim, inserts before, between and after its rows don't block.
 
-    Fails at repeatable read on InnoDB if claims are made at that level.
+    Fails on InnoDB if claims run at REPEATABLE READ.
     """
     Job.objects.dispatch_many(
         add.using(priority=priority, delay=delay).spec(1, 2)
@@ -359,22 +358,21 @@ def test_005_a_claim_leaves_no_lock_behind_its_rows(level):
         assert len(worker.result()) == 1
 
 
-@has_row_locks
-def test_007_without_skip_locked_it_waits():
-    """A server without SKIP LOCKED: a claim waits for the lock, and never idles in silence."""
-    make(4)
+@requires_row_locks
+def test_claim_waits_for_lock_without_skip_locked():
+    """Without SKIP LOCKED, a claim waits for the lock instead of returning no jobs."""
+    create_jobs(4)
     first = Job.objects.order_by("id").first()
-    claiming = Watched("FOR UPDATE", skip_locked=False)
-    with locked([first]) as let_go, in_thread(claiming) as worker:
+    claiming = ObservedClaim("FOR UPDATE", skip_locked=False)
+    with locked([first]) as unlock, in_thread(claiming) as worker:
         assert "SKIP LOCKED" not in claiming.wait()
         assert worker.is_running
-        let_go()
+        unlock()
         assert len(worker.result()) == 4
 
 
-def test_007_no_job_twice_without_skip_locked():
-    """Nor is a job claimed twice there."""
-    make(40)
+def test_no_job_is_claimed_twice_without_skip_locked():
+    create_jobs(40)
 
     def work(number):
         connection.features.has_select_for_update_skip_locked = False
@@ -386,10 +384,10 @@ def test_007_no_job_twice_without_skip_locked():
     assert set(Job.objects.values_list("claims", flat=True)) == {1}
 
 
-def test_expiry_is_judged_by_the_database():
-    """Renewed a moment before, a lease is not taken: the look of a moment ago does not count.
+def test_lease_renewed_after_poll_is_not_recovered():
+    """Expiry is checked again under the lock, so a just-renewed lease isn't taken.
 
-    Fails with a recovery that trusts its look without a lock.
+    Fails if recovery relies on its earlier, unlocked read.
     """
     job = JobFactory(expired=True)
     with paused(db, "apart_if_refused") as pause, in_thread(claim) as worker:

@@ -1,4 +1,4 @@
-"""Dedup between rivals: callers, workers and batches that want one id at one time."""
+"""Tests for dispatches, batches and workers that compete for the same dedup id."""
 
 import threading
 from contextlib import ExitStack
@@ -27,7 +27,7 @@ from tests.support.helpers import (
 from tests.support.job_rows import claim, claim_under_way, row
 from tests.tasks import add
 
-with_row_locks = pytest.mark.skipif(
+requires_row_locks = pytest.mark.skipif(
     settings.DATABASE == "sqlite", reason="no row locks: a writer is alone"
 )
 
@@ -36,13 +36,13 @@ def dispatch(dedup, *args):
     return Job.objects.dispatch(add, args or (1, 2), dedup=dedup)
 
 
-def holder(**columns):
-    """A job that has an id, until it has finished unless `columns` say otherwise."""
+def create_holder(**columns):
+    """Create a job that holds a dedup id, by default until the job has finished."""
     return JobFactory(queue="default", **{"dedup_hold": "finished", **columns})
 
 
 def in_background(function):
-    """Call it in a thread and return what it returned; fails if something holds it up."""
+    """Call `function` in a thread and return its result, failing if it blocks."""
     with in_thread(function) as background:
         return background.result()
 
@@ -51,11 +51,11 @@ def finish(job):
     return Job.objects.settle([(job, Succeeded("3"))])[0].verdict
 
 
-# --- One id, many callers
+# --- One dedup id, many callers
 
 
-def test_014_one_job_of_one_id():
-    """32 callers at once: one adds, and each other is told which job won."""
+def test_concurrent_dispatches_add_one_job_per_dedup_id():
+    """Of 32 concurrent callers, one adds the job and the others get that job back."""
     rounds, callers = 20 * DEPTH, 32
     gate = threading.Barrier(callers)
 
@@ -68,19 +68,19 @@ def test_014_one_job_of_one_id():
 
     results = together(callers, dispatch_in_each_round, timeout=6 * DEADLINE)
     for number in range(rounds):
-        of_round = [of_caller[number] for of_caller in results]
+        round_results = [caller_results[number] for caller_results in results]
         winner = Job.objects.get(dedup_id=f"k{number}")
-        assert [one.added for one in of_round].count(True) == 1
-        assert {one.outcome for one in of_round} == {"added", "skipped"}
-        assert {one.job.pk for one in of_round} == {winner.pk}
+        assert [one.added for one in round_results].count(True) == 1
+        assert {one.outcome for one in round_results} == {"added", "skipped"}
+        assert {one.job.pk for one in round_results} == {winner.pk}
     assert Job.objects.count() == rounds
 
 
-def test_014_one_job_of_an_id_that_is_taken_over():
-    """The same where the id's former job has finished: its id moves once."""
+def test_concurrent_takeovers_add_one_job_per_dedup_id():
+    """If the previous holder has finished, exactly one caller takes over its dedup id."""
     rounds, callers = 10 * DEPTH, 16
     gate = threading.Barrier(callers)
-    former = [holder(succeeded=True, dedup_id=f"k{n}") for n in range(rounds)]
+    former = [create_holder(succeeded=True, dedup_id=f"k{n}") for n in range(rounds)]
 
     def dispatch_in_each_round(_):
         done = []
@@ -91,55 +91,55 @@ def test_014_one_job_of_an_id_that_is_taken_over():
 
     results = together(callers, dispatch_in_each_round, timeout=6 * DEADLINE)
     for number in range(rounds):
-        of_round = [of_caller[number] for of_caller in results]
+        round_results = [caller_results[number] for caller_results in results]
         winner = Job.objects.get(dedup_id=f"k{number}")
         assert winner.pk != former[number].pk
-        assert [one.added for one in of_round].count(True) == 1
-        assert {one.job.pk for one in of_round} == {winner.pk}
+        assert [one.added for one in round_results].count(True) == 1
+        assert {one.job.pk for one in round_results} == {winner.pk}
         assert row(former[number].pk)["released_dedup_id"] == f"k{number}"
     assert Job.objects.count() == 2 * rounds
 
 
-@with_row_locks
+@requires_row_locks
 @pytest.mark.parametrize("inside", [False, True], ids=["alone", "in a transaction"])
 @pytest.mark.parametrize("ends", ["commit", "rollback"])
 @pytest.mark.parametrize("former", [False, True], ids=["new id", "taken over"])
-def test_a_rival_that_has_not_committed_is_waited_for(ends, inside, former):
-    """If it commits its job is the answer; if it rolls back the id is ours."""
+def test_dispatch_waits_for_uncommitted_rival(ends, inside, former):
+    """The dispatch returns the rival's job after a commit, or adds one after a rollback."""
     if former:
-        holder(failed=True, dedup_id="k")
+        create_holder(failed=True, dedup_id="k")
     with caller() as rival, caller() as other:
         rival.begin()
-        theirs = rival.do(dispatch, "k").job
+        rival_job = rival.do(dispatch, "k").job
         if inside:
             other.begin()
-        ours = other.start(dispatch, "k")
+        future = other.start(dispatch, "k")
         if former and connection.vendor == "mysql":
             other.wait_until_sent("NOWAIT")
         else:
             other.wait_until_blocked()
-        assert not ours.done()
+        assert not future.done()
         getattr(rival, ends)()
-        done = ours.result(DEADLINE)
+        done = future.result(DEADLINE)
         if inside:
             other.commit()
     winner = Job.objects.get(dedup_id="k")
     assert done.job.pk == winner.pk
     if ends == "commit":
         assert done.outcome == "skipped"
-        assert winner.pk == theirs.pk
+        assert winner.pk == rival_job.pk
     else:
         assert done.added
-        assert Job.objects.filter(pk=theirs.pk).count() == 0
+        assert Job.objects.filter(pk=rival_job.pk).count() == 0
     assert Job.objects.count() == 1 + former
 
 
-# --- A slow caller
+# --- A caller with a long transaction
 
 
-@with_row_locks
-def test_a_pending_holder_does_not_start_before_the_caller_commits():
-    """The caller's rows are there when the job that it relies on runs."""
+@requires_row_locks
+def test_pending_holder_does_not_start_before_caller_commits():
+    """The caller's data is committed before the job that it relies on starts."""
     job = dispatch("k").job
     with caller() as slow:
         slow.begin()
@@ -160,13 +160,13 @@ def test_a_pending_holder_does_not_start_before_the_caller_commits():
     ids=["plain", "extend", "replace", "all of them"],
 )
 @pytest.mark.parametrize("many", [False, True], ids=["one", "many"])
-@with_row_locks
-def test_a_slow_caller_does_not_hold_up_the_run_that_it_skips(rules, many):
-    """Renewals and the outcome get through at once, however long its transaction lasts."""
+@requires_row_locks
+def test_slow_caller_does_not_block_running_holder(rules, many):
+    """The holder can be renewed and settled while the caller's transaction is open."""
     first = dispatch(Dedup("k", ttl=600, until="finished")).job
     (job,) = claim()
     ends = row(first)["processing_until"]
-    word = "extended" if "extend" in rules else "skipped"
+    expected_outcome = "extended" if "extend" in rules else "skipped"
     with caller() as slow:
         slow.begin()
         if many:
@@ -174,7 +174,7 @@ def test_a_slow_caller_does_not_hold_up_the_run_that_it_skips(rules, many):
             (done,) = slow.do(Job.objects.dispatch_many, [spec])
         else:
             done = slow.do(dispatch, Dedup("k", **rules), 3, 4)
-        assert (done.job.pk, done.outcome) == (first.pk, word)
+        assert (done.job.pk, done.outcome) == (first.pk, expected_outcome)
         renewal = in_background(lambda: Job.objects.renew(job.token))
         assert renewal.renewed == {job.id}
         assert row(first)["processing_until"] > ends
@@ -183,13 +183,13 @@ def test_a_slow_caller_does_not_hold_up_the_run_that_it_skips(rules, many):
     after = row(first)
     assert after["status"] == "succeeded"
     assert (after["recoveries"], after["claims"], after["args"]) == (0, 1, [1, 2])
-    # The count, and the new window, are written when the caller has committed.
+    # The suppressed count and the new window are written after the caller commits.
     assert after["suppressed"] == 1
 
 
-@with_row_locks
-def test_a_rerun_by_a_caller_slower_than_the_lease_costs_the_run(settings):
-    """The job is locked until the caller commits, so that its lease ends: one recovery."""
+@requires_row_locks
+def test_rerun_in_transaction_longer_than_lease_loses_run(settings):
+    """The job stays locked until the commit, so its lease expires and it is recovered."""
     settings.LEASEQUEUE = {"LEASE": 1, "SAFETY_BUFFER": 0.3}
     first = dispatch("k").job
     (job,) = claim()
@@ -205,23 +205,23 @@ def test_a_rerun_by_a_caller_slower_than_the_lease_costs_the_run(settings):
     assert (again.id, row(first)["claims"]) == (first.pk, 2)
 
 
-@with_row_locks
+@requires_row_locks
 @pytest.mark.parametrize("many", [False, True], ids=["one", "many"])
-def test_no_lock_stays_on_a_job_that_starts_meanwhile(many):
-    """A worker claims the holder between the caller's look and its lock."""
+def test_no_lock_remains_on_holder_claimed_meanwhile(many):
+    """A worker claims the holder after the caller reads it but before it locks it."""
     first = dispatch("k").job
     with caller() as slow, paused(dedup_module, "holds") as pause:
         slow.begin()
         if many:
-            ours = slow.start(
+            future = slow.start(
                 Job.objects.dispatch_many, [add.using(dedup="k").spec(1, 2)]
             )
         else:
-            ours = slow.start(dispatch, "k")
+            future = slow.start(dispatch, "k")
         pause.wait()
         (job,) = claim()
         pause.resume()
-        done = ours.result(DEADLINE)
+        done = future.result(DEADLINE)
         done = done[0] if many else done
         assert (done.job.pk, done.outcome) == (first.pk, "skipped")
         assert Job.objects.renew(job.token).renewed == {job.id}
@@ -229,10 +229,10 @@ def test_no_lock_stays_on_a_job_that_starts_meanwhile(many):
         slow.commit()
 
 
-@with_row_locks
+@requires_row_locks
 @pytest.mark.parametrize("many", [False, True], ids=["one", "many"])
-def test_no_lock_stays_on_a_job_whose_claim_is_under_way(many, monkeypatch):
-    """The caller waits for the claim's own transaction, and finds the job running."""
+def test_no_lock_remains_on_holder_being_claimed(many, monkeypatch):
+    """The caller waits for the claim's transaction and then finds the job running."""
     monkeypatch.setattr(locks, "UNQUEUED", 60)
     first = dispatch("k").job
     with caller() as worker, caller() as slow, claim_under_way() as pause:
@@ -241,13 +241,13 @@ def test_no_lock_stays_on_a_job_whose_claim_is_under_way(many, monkeypatch):
         slow.begin()
         if many:
             spec = add.using(dedup="k").spec(1, 2)
-            ours = slow.start(Job.objects.dispatch_many, [spec])
+            future = slow.start(Job.objects.dispatch_many, [spec])
         else:
-            ours = slow.start(dispatch, "k")
+            future = slow.start(dispatch, "k")
         slow.wait_until_sent("FOR UPDATE")
         pause.resume()
         (job,) = claimed.result(DEADLINE)
-        done = ours.result(DEADLINE)
+        done = future.result(DEADLINE)
         done = done[0] if many else done
         assert (done.job.pk, done.outcome) == (first.pk, "skipped")
         assert Job.objects.renew(job.token).renewed == {job.id}
@@ -255,7 +255,7 @@ def test_no_lock_stays_on_a_job_whose_claim_is_under_way(many, monkeypatch):
         slow.commit()
 
 
-@with_row_locks
+@requires_row_locks
 @pytest.mark.parametrize(
     "work",
     [
@@ -282,9 +282,9 @@ def test_no_lock_stays_on_a_job_whose_claim_is_under_way(many, monkeypatch):
         "cancel",
     ],
 )
-def test_a_slow_caller_does_not_hold_up_other_outcomes(work):
-    """Whatever it has done, everybody else's jobs are claimed, renewed and settled."""
-    holder(succeeded=True, dedup_id="finished")
+def test_slow_caller_does_not_block_other_jobs(work):
+    """Other jobs are claimed, renewed and settled during the caller's transaction."""
+    create_holder(succeeded=True, dedup_id="finished")
     dispatch("running")
     (running,) = claim()
     for number in range(20):
@@ -299,7 +299,7 @@ def test_a_slow_caller_does_not_hold_up_other_outcomes(work):
             more = claim(5)
             assert len(more) == 5
             assert Job.objects.renew(others[0].token).renewed == {j.id for j in others}
-            # One group with the job that the caller may have locked.
+            # Settle them in one batch with the job that the caller may have locked.
             pairs = [(one, Succeeded("3")) for one in [running, *others, *more]]
             return [one.verdict for one in Job.objects.settle(pairs)][1:]
 
@@ -309,11 +309,11 @@ def test_a_slow_caller_does_not_hold_up_other_outcomes(work):
     assert statuses.filter(status="succeeded").count() == 15
 
 
-@with_row_locks
-def test_a_skip_waits_for_no_lock():
-    """A holder that another transaction has locked answers, too; only the count is left out."""
+@requires_row_locks
+def test_skipped_dispatch_does_not_wait_for_lock():
+    """A locked holder still deduplicates; only its suppressed count isn't updated."""
     first = dispatch("k").job
-    # A wait would last longer than the test does.
+    # Make any lock wait outlast the test's deadline.
     session = {"innodb_lock_wait_timeout": 300} if connection.vendor == "mysql" else {}
     with caller() as slow, caller(**session) as other:
         slow.begin()
@@ -330,10 +330,10 @@ def test_a_skip_waits_for_no_lock():
     assert row(first)["suppressed"] == 2
 
 
-# --- The holder changes between look and lock
+# --- The holder changes between the read and the lock
 
 
-ASKED = [
+DEDUP_VARIANTS = [
     Dedup("k", rerun=True),
     Dedup("k", rerun=True, replace=True),
     Dedup("k", ttl=600, extend=True),
@@ -341,9 +341,11 @@ ASKED = [
 
 
 @pytest.mark.parametrize("inside", [False, True], ids=["alone", "in a transaction"])
-@pytest.mark.parametrize("asked", ASKED, ids=["rerun", "rerun, replace", "extend"])
-def test_a_run_that_ends_between_look_and_change_loses_no_dispatch(asked, inside):
-    """The holder finishes after it was seen running: then a new job is made, not a promise."""
+@pytest.mark.parametrize(
+    "asked", DEDUP_VARIANTS, ids=["rerun", "rerun, replace", "extend"]
+)
+def test_dispatch_is_not_lost_if_holder_finishes_before_update(asked, inside):
+    """If the holder finishes after it was read as running, a new job is added."""
     if inside and not connection.features.has_select_for_update:
         pytest.skip("the caller keeps everybody out")
     former = dispatch(Dedup("k", ttl=600, until="finished")).job
@@ -352,15 +354,15 @@ def test_a_run_that_ends_between_look_and_change_loses_no_dispatch(asked, inside
     with caller() as other, paused(duplicates, "check_task") as pause:
         if inside:
             other.begin()
-        ours = other.start(dispatch, asked, 3, 4)
+        future = other.start(dispatch, asked, 3, 4)
         pause.wait()
         assert finish(job) is Verdict.WRITTEN
         pause.resume()
-        done = ours.result(DEADLINE)
+        done = future.result(DEADLINE)
         if inside:
             other.commit()
     if inside and not asked.rerun:
-        # It is true when it is said: the window is written when the caller commits.
+        # The result was correct when returned, as the window is only extended on commit.
         assert done.job.pk == former.pk
         return
     assert done.added
@@ -374,15 +376,15 @@ def test_a_run_that_ends_between_look_and_change_loses_no_dispatch(asked, inside
     [Dedup("k", replace=True), Dedup("k", replace=True, rerun=True)],
     ids=["replace", "replace, rerun"],
 )
-def test_a_run_that_starts_between_look_and_change_keeps_its_arguments(asked):
-    """Seen pending, running by the time of the change: what runs is what the row says."""
+def test_holder_claimed_before_replace_keeps_its_arguments(asked):
+    """If the holder starts after it was read as pending, its arguments aren't replaced."""
     former = dispatch("k").job
     with caller() as other, paused(duplicates, "check_task") as pause:
-        ours = other.start(dispatch, asked, 3, 4)
+        future = other.start(dispatch, asked, 3, 4)
         pause.wait()
         (job,) = claim()
         pause.resume()
-        done = ours.result(DEADLINE)
+        done = future.result(DEADLINE)
     after = row(former)
     assert (job.args, after["args"]) == ("[1,2]", [1, 2])
     assert done.job.pk == former.pk
@@ -391,8 +393,8 @@ def test_a_run_that_starts_between_look_and_change_keeps_its_arguments(asked):
 
 
 @pytest.mark.parametrize("many", [False, True], ids=["one", "many"])
-def test_two_replaces_leave_the_arguments_and_the_key_of_one(many):
-    """The first has read the holder with its own key, which the second then changes."""
+def test_concurrent_replaces_keep_arguments_and_key_consistent(many):
+    """The second caller changes the concurrency key after the first has read the holder."""
 
     def replace(account):
         bound = add.using(
@@ -404,46 +406,46 @@ def test_two_replaces_leave_the_arguments_and_the_key_of_one(many):
 
     job = replace(1).job
     with caller() as other, paused(duplicates, "action_for", after=True) as pause:
-        ours = other.start(replace, 1)
+        future = other.start(replace, 1)
         pause.wait()
         replace(2)
         pause.resume()
-        assert ours.result(DEADLINE).outcome == "replaced"
+        assert future.result(DEADLINE).outcome == "replaced"
     assert (row(job)["args"], row(job)["concurrency_key"]) == ([1, 0], "account:1")
 
 
-def test_an_id_that_moves_between_look_and_take_over():
-    """Two see a finished holder; the second finds that the first has taken the id."""
-    former = holder(succeeded=True, dedup_id="k")
+def test_dedup_id_taken_between_read_and_takeover():
+    """Two callers read a finished holder; the slower one gets the faster one's job."""
+    former = create_holder(succeeded=True, dedup_id="k")
     with caller() as other, paused(dedup_module, "holds", after=True) as pause:
-        ours = other.start(dispatch, "k")
+        future = other.start(dispatch, "k")
         pause.wait()
         winner = dispatch("k")
         pause.resume()
-        done = ours.result(DEADLINE)
+        done = future.result(DEADLINE)
     assert winner.added
     assert (done.job.pk, done.outcome) == (winner.job.pk, "skipped")
     assert row(former)["released_dedup_id"] == "k"
     assert Job.objects.count() == 2
 
 
-def test_a_holder_that_is_removed_between_look_and_take_over():
-    """Its row is gone: the id is free, and nothing says that it does not exist."""
-    former = holder(succeeded=True, dedup_id="k")
+def test_holder_deleted_between_read_and_takeover():
+    """The dedup id is free, so the dispatch adds a job without raising DoesNotExist."""
+    former = create_holder(succeeded=True, dedup_id="k")
     with caller() as other, paused(dedup_module, "holds", after=True) as pause:
-        ours = other.start(dispatch, "k")
+        future = other.start(dispatch, "k")
         pause.wait()
         Job.objects.filter(pk=former.pk).delete()
         pause.resume()
-        done = ours.result(DEADLINE)
+        done = future.result(DEADLINE)
     assert done.added
     assert [job.pk for job in Job.objects.all()] == [done.job.pk]
 
 
 @pytest.mark.skipif(connection.vendor != "mysql", reason="InnoDB's own")
 @pytest.mark.parametrize("broken", [False, True], ids=["by key", "by dedup index"])
-def test_why_holders_are_locked_by_primary_key(broken, monkeypatch):
-    """Who removes a job has locked its row, and then needs its entry in the dedup index."""
+def test_locking_holder_by_primary_key_avoids_deadlock(broken, monkeypatch):
+    """A DELETE locks the row, then its dedup index entry; the opposite order deadlocks."""
     if broken:
         find_holders = duplicates.find_holders
 
@@ -451,7 +453,7 @@ def test_why_holders_are_locked_by_primary_key(broken, monkeypatch):
             return find_holders(rows, keys, locking=True)
 
         monkeypatch.setattr(duplicates, "find_holders", through_the_index)
-    job = holder(succeeded=True, dedup_id="k")
+    job = create_holder(succeeded=True, dedup_id="k")
     errors = []
     with caller() as pruner, caller() as other:
         pruner.begin()
@@ -475,7 +477,7 @@ def test_why_holders_are_locked_by_primary_key(broken, monkeypatch):
 
 
 def test_no_dispatch_is_lost_between_runs():
-    """Each caller is followed by a run that starts after it asked, whatever the worker does."""
+    """Every dispatch with rerun=True is followed by a run that starts after it."""
     callers, each = 6, 25 * DEPTH
     asked = []
     seen = []
@@ -486,21 +488,21 @@ def test_no_dispatch_is_lost_between_runs():
         while not done.is_set() or Job.objects.exclude(status="succeeded").exists():
             for job in claim():
                 seen.append(len(asked))
-                # Busy while a dispatch has the row.
+                # settle() returns BUSY while a dispatch has the row locked.
                 assert eventually(lambda job=job: finish(job) is Verdict.WRITTEN)
 
     def ask(_):
-        words = set()
+        outcomes = set()
         for _ in range(each):
             asked.append(None)
-            words.add(dispatch(spec).outcome)
-        return words
+            outcomes.add(dispatch(spec).outcome)
+        return outcomes
 
     with in_thread(work) as worker:
-        words = set().union(*together(callers, ask, timeout=6 * DEADLINE))
+        outcomes = set().union(*together(callers, ask, timeout=6 * DEADLINE))
         done.set()
         worker.result(DEADLINE)
-    assert words <= {"added", "rerun", "skipped"}
+    assert outcomes <= {"added", "rerun", "skipped"}
     assert seen[-1] == len(asked) == callers * each
     runs = sum(job.claims for job in Job.objects.all())
     assert runs == len(seen)
@@ -510,21 +512,21 @@ def test_no_dispatch_is_lost_between_runs():
 # --- Batches
 
 
-@with_row_locks
+@requires_row_locks
 @pytest.mark.parametrize("inside", [False, True], ids=["alone", "in transactions"])
 @pytest.mark.parametrize("kind", ["new", "finished", "pending", "mixed"])
-def test_two_batches_over_the_same_ids_in_opposite_orders(kind, inside, monkeypatch):
-    """They wait for each other, but never in a ring: no error, one job per id, ids in order."""
-    # Two single statements would seldom overlap.
+def test_batches_in_opposite_order_do_not_deadlock(kind, inside, monkeypatch):
+    """Both batches succeed, with one job per dedup id and job ids in batch order."""
+    # Use small chunks, because two single statements would rarely overlap.
     monkeypatch.setattr("django_leasequeue.jobs.insert.ROWS", 2)
     rounds, size = 3 * DEPTH, 24
     gate = threading.Barrier(2)
-    troubles = []
+    deadlocks = []
 
     def in_rounds(direction):
         done = []
         with ExitStack() as stack:
-            stack.enter_context(connection.execute_wrapper(noting(troubles)))
+            stack.enter_context(connection.execute_wrapper(record_deadlocks(deadlocks)))
             for number in range(rounds):
                 ids = [f"{number}-{k}" for k in range(size)][::direction]
                 specs = [
@@ -553,7 +555,7 @@ def test_two_batches_over_the_same_ids_in_opposite_orders(kind, inside, monkeypa
     forward, backward = together(
         2, lambda n: in_rounds([1, -1][n]), timeout=6 * DEADLINE
     )
-    assert troubles == []
+    assert deadlocks == []
     for one, other in zip(forward, backward, strict=True):
         assert [d.job.pk for d in one] == [d.job.pk for d in reversed(other)]
         for batch in (one, other):
@@ -562,47 +564,47 @@ def test_two_batches_over_the_same_ids_in_opposite_orders(kind, inside, monkeypa
         both = [
             {a.outcome, b.outcome} for a, b in zip(one, reversed(other), strict=True)
         ]
-        assert all(words <= {"added", "replaced"} for words in both)
-        assert all(words != {"added"} for words in both)
+        assert all(outcomes <= {"added", "replaced"} for outcomes in both)
+        assert all(outcomes != {"added"} for outcomes in both)
     held = Job.objects.filter(dedup_id__isnull=False)
     assert held.count() == rounds * size
 
 
-@with_row_locks
+@requires_row_locks
 @pytest.mark.parametrize("inside", [False, True], ids=["alone", "in a transaction"])
 @pytest.mark.parametrize(
     "state", [{"succeeded": True}, {}], ids=["finished", "pending"]
 )
-def test_a_batch_waits_for_no_rows_of_other_callers(state, inside):
-    """In a table of few rows, where to read them all would seem cheap."""
+def test_batch_does_not_wait_for_unrelated_locked_rows(state, inside):
+    """The batch locks only its own rows, even in a table small enough for a full scan."""
     keys = [f"k{number}" for number in range(20)]
     for key in keys:
-        holder(dedup_id=key, **state)
-    other = holder(dedup_id="other")
-    with caller() as slow, caller() as me:
+        create_holder(dedup_id=key, **state)
+    other = create_holder(dedup_id="other")
+    with caller() as slow, caller() as batch_caller:
         slow.begin()
         slow.do(Job.objects.select_for_update().get, pk=other.pk)
         if inside:
-            me.begin()
+            batch_caller.begin()
         asked = [Dedup(key, replace=True) for key in keys]
         specs = [add.using(dedup=one).spec(3, 4) for one in asked]
-        done = me.do(Job.objects.dispatch_many, specs)
+        done = batch_caller.do(Job.objects.dispatch_many, specs)
         if inside:
-            me.commit()
+            batch_caller.commit()
     assert {one.outcome for one in done} == {"added" if state else "replaced"}
 
 
-@with_row_locks
+@requires_row_locks
 @pytest.mark.parametrize("inside", [False, True], ids=["alone", "in transactions"])
-def test_a_second_batch_waits_where_the_first_has_begun(inside, monkeypatch):
-    """Half of one batch's ids are taken when the other, in opposite order, begins."""
+def test_second_batch_waits_for_half_inserted_first_batch(inside, monkeypatch):
+    """A batch in reverse order starts when the first has taken half of the dedup ids."""
     monkeypatch.setattr(insert, "ROWS", 50)
     innodb = connection.vendor == "mysql"
     half = (db, "update_in_order") if innodb else (insert, "_insert_chunk")
     specs = [add.using(dedup=f"k{k}").spec(1, k) for k in range(100)]
     with caller() as one, caller() as other, paused(*half, after=True) as pause:
-        for who in [one, other] if inside else []:
-            who.begin()
+        for session in [one, other] if inside else []:
+            session.begin()
         first = one.start(Job.objects.dispatch_many, specs)
         pause.wait()
         second = other.start(Job.objects.dispatch_many, specs[::-1])
@@ -619,15 +621,15 @@ def test_a_second_batch_waits_where_the_first_has_begun(inside, monkeypatch):
     assert [done.job.pk for done in added] == [done.job.pk for done in skipped[::-1]]
 
 
-def noting(troubles):
-    """An execute wrapper that keeps the deadlocks that the server reports."""
+def record_deadlocks(deadlocks):
+    """Return an execute wrapper that appends deadlock errors to `deadlocks`."""
 
     def wrapper(execute, sql, params, many, context):
         try:
             return execute(sql, params, many, context)
         except Exception as error:
             if "deadlock" in str(error).lower():
-                troubles.append((sql[:60], str(error)))
+                deadlocks.append((sql[:60], str(error)))
             raise
 
     return wrapper

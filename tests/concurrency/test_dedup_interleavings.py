@@ -1,8 +1,9 @@
-"""A dispatch and another actor, in every order of their statements: as if one came first.
+"""Tests that a dispatch and a rival operation are serializable in any interleaving.
 
-Whatever the order, no caller gets an error, and what both were told and the whole table
-afterwards are those of one of the two calls made after the other. A claim, cancel, retry or prune
-may also pass over a row that the dispatch has locked: then it says so, and has done nothing.
+In every order of their statements, neither caller gets an error, and both results and
+the final table match those of running one call after the other. A claim, cancel, retry
+or prune may also skip a row that the dispatch has locked; it then reports that and
+changes nothing.
 """
 
 import re
@@ -29,93 +30,98 @@ pytestmark = pytest.mark.skipif(
     settings.DATABASE not in ("postgres", "mysql"), reason="two databases are enough"
 )
 
-# Some orders of each scene, chosen at random; all of them, thousands, if it is not 1.
-SOME = 6 if DEPTH == 1 else None
+# By default each scenario runs a few random interleavings. If DEPTH isn't 1, it runs
+# all of them (thousands).
+MAX_INTERLEAVINGS = 6 if DEPTH == 1 else None
 NOTHING = "nothing"
 PLAIN = {}
 RERUN = {"rerun": True, "replace": True}
 REPLACE = {"replace": True}
 
 
-class Scene(NamedTuple):
-    """What there is at first, what the dispatch asks for, and who else acts."""
+class Scenario(NamedTuple):
+    """The holder's initial state, the dispatch's dedup options and the rival operation."""
 
     state: str | None
     asked: dict[str, Any]
     rival: str
 
 
-SCENES = [
-    Scene(None, PLAIN, "dispatch"),
-    Scene("pending", PLAIN, "dispatch"),
-    Scene("pending", REPLACE, "dispatch"),
-    Scene("running", RERUN, "dispatch"),
-    Scene("finished", PLAIN, "dispatch"),
-    Scene("pending", PLAIN, "claim"),
-    Scene("pending", REPLACE, "claim"),
-    Scene("pending", RERUN, "claim"),
-    Scene("running", PLAIN, "settle"),
-    Scene("running", RERUN, "settle"),
-    Scene("finished", PLAIN, "prune"),
-    Scene("pending", PLAIN, "cancel"),
-    Scene("pending", REPLACE, "cancel"),
-    Scene("running", RERUN, "cancel"),
-    Scene("finished", PLAIN, "retry"),
-    Scene("taken over", PLAIN, "retry"),
-    Scene("taken over", PLAIN, "dispatch"),
+SCENARIOS = [
+    Scenario(None, PLAIN, "dispatch"),
+    Scenario("pending", PLAIN, "dispatch"),
+    Scenario("pending", REPLACE, "dispatch"),
+    Scenario("running", RERUN, "dispatch"),
+    Scenario("finished", PLAIN, "dispatch"),
+    Scenario("pending", PLAIN, "claim"),
+    Scenario("pending", REPLACE, "claim"),
+    Scenario("pending", RERUN, "claim"),
+    Scenario("running", PLAIN, "settle"),
+    Scenario("running", RERUN, "settle"),
+    Scenario("finished", PLAIN, "prune"),
+    Scenario("pending", PLAIN, "cancel"),
+    Scenario("pending", REPLACE, "cancel"),
+    Scenario("running", RERUN, "cancel"),
+    Scenario("finished", PLAIN, "retry"),
+    Scenario("taken over", PLAIN, "retry"),
+    Scenario("taken over", PLAIN, "dispatch"),
 ]
 
 
 @pytest.fixture
 def actors():
-    both = [Actor("dispatch"), Actor("rival", passing=is_look_for_lanes)]
+    both = [Actor("dispatch"), Actor("rival", passing=is_prune_discovery_query)]
     yield both
     for actor in both:
         actor.close()
 
 
-def is_look_for_lanes(sql):
-    """The many reads by which a prune finds out where there is something to do."""
+def is_prune_discovery_query(sql):
+    """Return whether `sql` is one of the many reads by which prune() finds work."""
     return re.search(r"^SELECT .* AS .now. ", sql) and "processing_until" not in sql
 
 
 @pytest.mark.parametrize("inside", [False, True], ids=["alone", "in a transaction"])
 @pytest.mark.parametrize(
-    "scene", SCENES, ids=[f"{s.state} {'+'.join(s.asked)} {s.rival}" for s in SCENES]
+    "scene",
+    SCENARIOS,
+    ids=[f"{s.state} {'+'.join(s.asked)} {s.rival}" for s in SCENARIOS],
 )
-def test_every_order(scene, inside, actors, settings, monkeypatch):
-    """Two who want one id, or one who wants it and one who runs, ends or removes its job."""
-    # No caller gives up because the other was made to wait.
+def test_every_interleaving_is_serializable(
+    scene, inside, actors, settings, monkeypatch
+):
+    """A dispatch races with another call that uses the same dedup id or its job."""
+    # Don't let a caller time out while the test holds the other one paused.
     monkeypatch.setattr(duplicates, "COUNTING", 60)
     settings.LEASEQUEUE = {"RETENTION": 0}
 
     def prepare():
-        return actions(scene, inside)
+        return prepare_calls(scene, inside)
 
-    allowed = serial(prepare)
+    allowed = serial_results(prepare)
     seen = 0
-    for outcomes, schedule in islice(explore(actors, prepare), SOME):
-        result = spelled(outcomes)
-        assert result in allowed, told(schedule, result, allowed)
+    for outcomes, schedule in islice(explore(actors, prepare), MAX_INTERLEAVINGS):
+        result = normalize_result(outcomes)
+        assert result in allowed, format_failure(schedule, result, allowed)
         seen += 1
     print(f"{seen} orders of {scene}, {inside=}")
     assert seen > 1
 
 
-def serial(prepare):
-    """What may come of it: each first, or the dispatch alone beside a rival that passes."""
+def serial_results(prepare):
+    """Return the valid results: either serial order, or the rival doing nothing."""
     results = []
     for order in [(0, 1), (1, 0), (0,)]:
         calls = prepare()
         outcomes = [NOTHING, NOTHING]
         for number in order:
             outcomes[number] = calls[number]()
-        results.append(spelled(outcomes))
+        results.append(normalize_result(outcomes))
     return results
 
 
-def actions(scene, inside):
-    """Make the world anew, and return what the two are to do."""
+def prepare_calls(scene, inside):
+    """Reset the job table and return the two calls to interleave."""
     with connection.cursor() as cursor:
         cursor.execute("DELETE FROM leasequeue_job")
     job = None
@@ -136,17 +142,17 @@ def actions(scene, inside):
         with transaction.atomic():
             return dispatch(*args)
 
-    mine = in_a_transaction if inside else dispatch
+    dispatch_call = in_a_transaction if inside else dispatch
     rivals = {
-        "dispatch": lambda: mine(5, 6),
-        # With what is run: it must be what the row says.
+        "dispatch": lambda: dispatch_call(5, 6),
+        # Include the claimed arguments, which must match those in the row.
         "claim": lambda: [(one.id, one.args) for one in claim()] or NOTHING,
         "settle": lambda: settle(job),
         "prune": lambda: dict(Job.objects.prune()) or NOTHING,
         "cancel": cancel,
         "retry": retry,
     }
-    return [lambda: mine(3, 4), rivals[scene.rival]]
+    return [lambda: dispatch_call(3, 4), rivals[scene.rival]]
 
 
 def settle(job):
@@ -167,8 +173,8 @@ def retry():
     done = Job.objects.filter(status="succeeded").retry()
     if done.busy:
         return NOTHING
-    told = {**done._asdict(), "conflicts": list(done.conflicts.items())}
-    return {name: ids for name, ids in told.items() if ids} or NOTHING
+    results = {**done._asdict(), "conflicts": list(done.conflicts.items())}
+    return {name: ids for name, ids in results.items() if ids} or NOTHING
 
 
 COLUMNS = [
@@ -187,16 +193,16 @@ COLUMNS = [
 ]
 
 
-def spelled(outcomes):
-    """Outcomes and table, with jobs by their number in order instead of their ids."""
+def normalize_result(outcomes):
+    """Return the outcomes and table rows, with job ids replaced by their ordinal."""
     jobs = Job.objects.order_by("pk")
     number = {pk: place for place, pk in enumerate(jobs.values_list("pk", flat=True))}
 
     def plain(value):
         if isinstance(value, tuple | list | set):
-            return [plain(one) for one in value]
+            return [plain(item) for item in value]
         if isinstance(value, dict):
-            return {key: plain(one) for key, one in value.items()}
+            return {key: plain(item) for key, item in value.items()}
         return number.get(value, "gone") if type(value) is int else value
 
     rows = [
@@ -208,7 +214,7 @@ def spelled(outcomes):
     return [plain(outcome) for outcome in outcomes], rows
 
 
-def told(schedule, result, allowed):
+def format_failure(schedule, result, allowed):
     steps = "\n".join(f"{name}: {what[:150]}" for name, what in schedule)
     either = "\n".join(map(repr, allowed))
     return f"{steps}\n{result!r}\nis none of\n{either}"

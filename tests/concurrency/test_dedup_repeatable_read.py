@@ -1,6 +1,7 @@
-"""On InnoDB a dispatch can lock the holder's index entry before its row, beside workers.
+"""Tests for InnoDB dispatches that lock the holder's index entry before its row.
 
-That happens after a lost insert, and always at REPEATABLE READ if the snapshot hides the holder.
+This lock order occurs after an INSERT loses a race, and always at REPEATABLE READ if
+the snapshot hides the holder.
 """
 
 from itertools import islice
@@ -36,11 +37,11 @@ def no_retention(settings):
     settings.LEASEQUEUE = {"RETENTION": {"succeeded": 0}}
 
 
-def use_snapshots():
+def use_repeatable_read():
     with connection.cursor() as cursor:
         cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         if connection.mysql_is_mariadb:
-            # Otherwise MariaDB refuses the locking read, with an error that the manual lists.
+            # Otherwise MariaDB rejects the locking read with a documented error.
             cursor.execute("SET SESSION innodb_snapshot_isolation = OFF")
 
 
@@ -59,10 +60,10 @@ def rerun():
 
 
 @pytest.mark.parametrize("name", REMOVALS)
-def test_a_removal_skips_a_holder_whose_index_entry_is_locked(name):
-    """The removal has the row and the dispatch has the entry: waiting would deadlock."""
+def test_removal_skips_holder_with_locked_index_entry(name):
+    """The removal locks the row and the dispatch the index entry; waiting would deadlock."""
     with caller() as view, caller() as worker:
-        view.do(use_snapshots)
+        view.do(use_repeatable_read)
         view.begin()
         view.do(Job.objects.count)
         finish(running_holder())
@@ -80,7 +81,7 @@ def test_a_removal_skips_a_holder_whose_index_entry_is_locked(name):
 
 
 @pytest.mark.parametrize("work", ["settle", *REMOVALS])
-def test_no_order_of_statements_fails_or_loses_the_dispatch(work):
+def test_no_interleaving_fails_or_loses_dispatch(work):
     view, worker = Actor("view"), Actor("worker")
 
     def prepare():
@@ -102,11 +103,11 @@ def test_no_order_of_statements_fails_or_loses_the_dispatch(work):
         return dispatch_and_commit, REMOVALS.get(work, lambda: finish(run))
 
     try:
-        view.thread.submit(use_snapshots).result(DEADLINE)
+        view.thread.submit(use_repeatable_read).result(DEADLINE)
         orders = islice(explore([view, worker], prepare), 8 * DEPTH**3)
-        for (outcome, answer), schedule in orders:
+        for (outcome, worker_result), schedule in orders:
             assert outcome in ("added", "rerun"), schedule
-            assert answer in (0, 1, Verdict.WRITTEN, Verdict.BUSY), schedule
+            assert worker_result in (0, 1, Verdict.WRITTEN, Verdict.BUSY), schedule
             [job] = Job.objects.exclude(status="succeeded")
             assert (job.next_args or job.args) == [3, 4], schedule
     finally:

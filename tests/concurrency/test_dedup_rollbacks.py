@@ -1,4 +1,4 @@
-"""Very many callers, very many ids, and transactions that are rolled back at random."""
+"""A stress test with many callers, many dedup ids and random rollbacks."""
 
 import random
 from collections import defaultdict
@@ -17,63 +17,63 @@ pytestmark = pytest.mark.skipif(
 )
 
 CALLERS, IDS = 64, 100 * DEPTH
-# How many of the callers want each id.
-RIVALS = 6 if DEPTH == 1 else 2
+# The average number of callers that dispatch each dedup id.
+CALLERS_PER_ID = 6 if DEPTH == 1 else 2
 
 
-class ChangedMind(Exception):
+class DeliberateRollback(Exception):
     pass
 
 
 @pytest.mark.slow
-def test_one_job_an_id_whichever_caller_rolls_back():
-    """Each id is wanted by several; a third of the transactions come to nothing."""
+def test_one_job_per_dedup_id_despite_rollbacks():
+    """Several callers dispatch each dedup id, and a third of the transactions roll back."""
 
     def call(number):
-        dice = random.Random(number)
-        told, rolled_back, again = [], 0, 0
-        wanted = [n for n in range(IDS) if dice.randrange(CALLERS) < RIVALS]
-        # In nearly one order, so that they meet.
-        wanted.sort(key=lambda n: n + dice.randrange(20))
-        while wanted:
-            some = sorted(wanted[: dice.randint(1, 3)])
-            fails = dice.random() < 1 / 3
+        rng = random.Random(number)
+        committed, rolled_back, retries = [], 0, 0
+        remaining = [n for n in range(IDS) if rng.randrange(CALLERS) < CALLERS_PER_ID]
+        # Use nearly the same order in every caller so that they collide.
+        remaining.sort(key=lambda n: n + rng.randrange(20))
+        while remaining:
+            batch = sorted(remaining[: rng.randint(1, 3)])
+            fails = rng.random() < 1 / 3
             try:
                 with transaction.atomic():
                     done = [
-                        Job.objects.dispatch(add, [n, 0], dedup=f"k{n}") for n in some
+                        Job.objects.dispatch(add, [n, 0], dedup=f"k{n}") for n in batch
                     ]
                     if fails:
-                        raise ChangedMind
-            except ChangedMind:
+                        raise DeliberateRollback
+            except DeliberateRollback:
                 rolled_back += 1
             except OperationalError as error:
-                # The caller runs it again, as docs/dedup.md says.
+                # Retry the transaction, as docs/dedup.md tells callers to.
                 assert db.is_transient(error, connection)
-                again += 1
+                retries += 1
                 continue
             else:
-                told += zip(some, done, strict=True)
-            del wanted[: len(some)]
-        return told, rolled_back, again
+                committed += zip(batch, done, strict=True)
+            del remaining[: len(batch)]
+        return committed, rolled_back, retries
 
     results = together(CALLERS, call, timeout=6 * DEADLINE * max(1, DEPTH / 10))
     jobs = {job.dedup_id: job.pk for job in Job.objects.all()}
     assert len(jobs) == Job.objects.count()
-    answers = defaultdict(list)
-    for told, _, _ in results:
-        for number, done in told:
-            answers[f"k{number}"].append(done)
-    # The caller that was told of a job has committed, and so have those who were told before it.
-    assert set(answers) == set(jobs)
-    for key, of_id in answers.items():
-        assert {done.job.pk for done in of_id} == {jobs[key]}
-        assert [done.added for done in of_id].count(True) == 1
+    results_by_id = defaultdict(list)
+    for committed, _, _ in results:
+        for number, done in committed:
+            results_by_id[f"k{number}"].append(done)
+    # Every job that was returned in a committed transaction exists, and no other job does.
+    assert set(results_by_id) == set(jobs)
+    for key, id_results in results_by_id.items():
+        assert {done.job.pk for done in id_results} == {jobs[key]}
+        assert [done.added for done in id_results].count(True) == 1
     rolled_back = sum(one for _, one, _ in results)
-    again = sum(one for _, _, one in results)
-    count = sum(map(len, answers.values()))
+    retries = sum(one for _, _, one in results)
+    count = sum(map(len, results_by_id.values()))
     print(
         f"{CALLERS} callers, {IDS} ids: {count} dispatches committed, {len(jobs)} added, "
-        f"{rolled_back} transactions rolled back, {again} run again by the caller"
+        f"{rolled_back} transactions rolled back, {retries} run again by the caller"
     )
     assert rolled_back

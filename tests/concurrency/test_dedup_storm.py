@@ -1,4 +1,4 @@
-"""Six dispatchers and four workers on three ids, all the time at once."""
+"""A stress test with six dispatchers and four workers competing for three dedup ids."""
 
 import threading
 from collections import Counter
@@ -19,61 +19,70 @@ from tests.tasks import add
 DISPATCHERS, WORKERS, IDS = 6, 4, 3
 
 
-def alone(key, number):
+def dispatch_in_autocommit(key, number):
     return [Job.objects.dispatch(add, [number, 0], dedup=key)]
 
 
-def inside(key, number):
-    """A caller that runs its transaction again when the server has chosen it as a victim.
+def dispatch_in_transaction(key, number):
+    """Dispatch in a transaction, retrying it if it is chosen as a deadlock victim.
 
-    On MySQL and MariaDB an insert that was lost keeps a shared lock on the id's index entry
-    until the transaction ends. If the winner's job finishes meanwhile, and a third is about
-    to take the id over, two of them stand in each other's way.
+    On MySQL and MariaDB, an INSERT that hits a duplicate keeps a shared lock on the
+    dedup index entry until its transaction ends. If the winner's job finishes meanwhile
+    and a third caller tries to take over the dedup id, two callers can deadlock.
     """
     while True:
         try:
             with transaction.atomic():
-                return alone(key, number)
+                return dispatch_in_autocommit(key, number)
         except OperationalError as error:
             if connection.vendor != "mysql" or "Deadlock" not in str(error):
                 raise
 
 
-def replacing(key, number):
+def dispatch_with_replace(key, number):
     return [Job.objects.dispatch(add, [number, 0], dedup=Dedup(key, replace=True))]
 
 
-def in_a_batch(key, number):
+def dispatch_batch(key, number):
     specs = [add.using(dedup=f"k{n}").spec(number, 0) for n in range(IDS)]
     return Job.objects.dispatch_many(specs)
 
 
-@pytest.mark.parametrize("dispatch", [alone, inside, replacing, in_a_batch])
+@pytest.mark.parametrize(
+    "dispatch",
+    [
+        dispatch_in_autocommit,
+        dispatch_in_transaction,
+        dispatch_with_replace,
+        dispatch_batch,
+    ],
+)
 @pytest.mark.slow
-def test_storm(dispatch):
-    """No error, one run for each job, and at no instant two unfinished jobs of one id.
+def test_dedup_under_heavy_contention(dispatch):
+    """Each job runs once, without errors, and no dedup id ever has two unfinished jobs.
 
-    No deadlock either, but for what inside() says: a batch then runs again by itself.
+    The only deadlocks allowed are those described in dispatch_in_transaction(); a batch
+    retries these automatically.
     """
-    # A batch is a dispatch for each id.
-    each = (10 if dispatch is in_a_batch else 30) * DEPTH
+    # Each batch dispatches every dedup id, so fewer batches are needed.
+    calls_per_thread = (10 if dispatch is dispatch_batch else 30) * DEPTH
     stop = threading.Event()
-    troubles, lost, ran = [], Counter(), Counter()
-    watching = noting(troubles, lost)
+    deadlocks, lost, ran = [], Counter(), Counter()
+    error_recorder = record_conflicts(deadlocks, lost)
 
     def call(number):
         returned = []
-        with connection.execute_wrapper(watching):
-            for turn in range(each):
+        with connection.execute_wrapper(error_recorder):
+            for turn in range(calls_per_thread):
                 returned.extend(dispatch(f"k{turn % IDS}", number))
         return returned
 
     def work():
-        with connection.execute_wrapper(watching):
+        with connection.execute_wrapper(error_recorder):
             while not stop.is_set() or Job.objects.pending().exists():
                 for job in claim(2):
                     ran[job.id] += 1
-                    # Busy while a dispatch has the row.
+                    # settle() returns BUSY while a dispatch has the row locked.
                     assert eventually(lambda job=job: settle(job) is Verdict.WRITTEN)
 
     def watch():
@@ -99,26 +108,29 @@ def test_storm(dispatch):
             workers.result(2 * DEADLINE)
         assert watcher.result() > 0
     stored = set(Job.objects.values_list("pk", flat=True))
-    done = [one for of_caller in returned for one in of_caller]
-    assert {one.job.pk for one in done} == stored
+    done = [result for caller_results in returned for result in caller_results]
+    assert {result.job.pk for result in done} == stored
     assert ran == Counter(dict.fromkeys(stored, 1))
-    assert sum(one.added for one in done) == len(stored)
+    assert sum(result.added for result in done) == len(stored)
     assert not Job.objects.exclude(status="succeeded").exists()
     print(
         f"{len(done)} dispatches, {len(stored)} added, {lost['inserts']} inserts lost, "
-        f"{len(troubles)} deadlocks"
+        f"{len(deadlocks)} deadlocks"
     )
-    # A batch is a transaction of many inserts, as inside() has one.
-    if dispatch not in (inside, in_a_batch) or connection.vendor != "mysql":
-        assert troubles == []
+    # A batch runs in a transaction, so it can deadlock like dispatch_in_transaction().
+    if (
+        dispatch not in (dispatch_in_transaction, dispatch_batch)
+        or connection.vendor != "mysql"
+    ):
+        assert deadlocks == []
 
 
 def settle(job):
     return Job.objects.settle([(job, Succeeded("3"))])[0].verdict
 
 
-def noting(troubles, lost):
-    """An execute wrapper that keeps the server's deadlocks and counts lost inserts."""
+def record_conflicts(deadlocks, lost):
+    """Return an execute wrapper that records deadlocks and counts duplicate key errors."""
 
     def wrapper(execute, sql, params, many, context):
         try:
@@ -126,7 +138,7 @@ def noting(troubles, lost):
         except Exception as error:
             text = str(error).lower()
             if "deadlock" in text:
-                troubles.append((sql[:200], str(error)))
+                deadlocks.append((sql[:200], str(error)))
             lost["inserts"] += "duplicate" in text or "unique" in text
             raise
 

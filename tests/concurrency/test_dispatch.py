@@ -1,4 +1,4 @@
-"""Dispatches of many callers at once; what a dedup id adds to it is in test_dedup."""
+"""Tests for concurrent dispatches. See test_dedup.py for those with dedup ids."""
 
 import threading
 
@@ -15,59 +15,59 @@ from tests.support.job_rows import claim, ids, isolation
 from tests.tasks import add
 
 
-def own_rows(number, answers):
-    """Whether each answer's job is the row of its own spec, add(number, place), in order."""
+def results_match_rows(number, results):
+    """Return whether each result has the id of its own spec's row, in ascending order."""
     stored = dict(Job.objects.values_list("id", "args"))
-    found = [stored.get(answer.job.id) for answer in answers]
-    ascending = ids(answer.job for answer in answers)
-    return found == [
-        [number, place] for place in range(len(answers))
+    stored_args = [stored.get(result.job.id) for result in results]
+    ascending = ids(result.job for result in results)
+    return stored_args == [
+        [number, index] for index in range(len(results))
     ] and ascending == sorted(ascending)
 
 
 @pytest.mark.parametrize("step", [1, 3])
-def test_batches_at_once_get_their_own_ids(step, monkeypatch):
-    """However the server deals out ids to several inserts at a time, each batch reads its own.
+def test_concurrent_batches_get_their_own_ids(step, monkeypatch):
+    """Each batch gets its own ids, however the server allocates them to concurrent inserts.
 
-    Fails, on MySQL, with ids that are counted on from the first.
+    Fails on MySQL if ids are assumed to be consecutive from the first one.
     """
     monkeypatch.setattr(insert, "ROWS", 20)
-    # On MySQL the full chunks then go by JSON_TABLE, and the last one as rows of values.
+    # On MySQL, full chunks are then inserted with JSON_TABLE and the last one with VALUES.
     monkeypatch.setattr("django_leasequeue.db.inserts._MANY_ROWS", 20)
 
     def dispatch(number):
         if not connection.features.can_return_rows_from_bulk_insert:
             with connection.cursor() as cursor:
                 cursor.execute(f"SET SESSION auto_increment_increment = {step}")
-        return Job.objects.dispatch_many(add.spec(number, place) for place in range(90))
+        return Job.objects.dispatch_many(add.spec(number, index) for index in range(90))
 
     batches = together(4, dispatch)
     assert Job.objects.count() == 4 * 90
-    for number, answers in enumerate(batches):
-        assert own_rows(number, answers)
+    for number, results in enumerate(batches):
+        assert results_match_rows(number, results)
 
 
 @pytest.mark.parametrize("level", ["read committed", "repeatable read", "serializable"])
-def test_single_dispatches_at_once(level):
-    """Producers at any isolation level, alone and in transactions, hold each other up nowhere."""
+def test_concurrent_single_dispatches(level):
+    """Producers don't block each other at any isolation level, in or out of transactions."""
 
     def dispatch(number):
         with isolation(level):
-            for place in range(10):
-                Job.objects.dispatch(add, [number, 2 * place])
+            for index in range(10):
+                Job.objects.dispatch(add, [number, 2 * index])
                 with transaction.atomic():
                     Effect.objects.create(name="order")
-                    Job.objects.dispatch(add, [number, 2 * place + 1])
+                    Job.objects.dispatch(add, [number, 2 * index + 1])
 
     together(4, dispatch)
     assert Job.objects.count() == 4 * 20
     assert Effect.objects.count() == 4 * 10
 
 
-def test_105_a_polling_worker_never_runs_ahead_of_the_commit():
-    """Whatever a worker claims, the data that was written before the dispatch is there.
+def test_worker_never_claims_job_before_commit():
+    """Data written in the dispatching transaction is visible once the job is claimed.
 
-    Fails if a dispatch does not go with the caller's transaction.
+    Fails if the dispatch isn't part of the caller's transaction.
     """
     stop = threading.Event()
 
@@ -100,11 +100,12 @@ def test_105_a_polling_worker_never_runs_ahead_of_the_commit():
 
 @pytest.mark.skipif("connection.vendor == 'sqlite'", reason="has one isolation level")
 @pytest.mark.parametrize("many", [False, True])
-def test_a_winner_that_the_callers_snapshot_hides(many):
-    """At REPEATABLE READ the caller can't see who came first since its transaction began.
+def test_holder_hidden_by_callers_snapshot(many):
+    """At REPEATABLE READ, the caller can't see a holder added after its snapshot.
 
-    Where a locking read can (InnoDB), the answer is that job; else (PostgreSQL) it is told
-    to run its transaction again, at once, and the transaction stays usable.
+    On InnoDB, a locking read sees it and the dispatch returns that job. On PostgreSQL,
+    the dispatch immediately raises DispatchConflict so that the caller can retry; the
+    transaction stays usable.
     """
 
     def dispatch():
@@ -114,12 +115,12 @@ def test_a_winner_that_the_callers_snapshot_hides(many):
 
     with isolation("repeatable read", finds_hidden=True):
         with transaction.atomic():
-            assert not Job.objects.exists()  # takes the snapshot
+            assert not Job.objects.exists()  # This takes the snapshot.
             with in_thread(dispatch) as rival:
                 winner = rival.result().job
             if db.locking_read_is_fresh(connection):
-                answer = dispatch()
-                assert (answer.job.id, answer.added) == (winner.id, False)
+                result = dispatch()
+                assert (result.job.id, result.added) == (winner.id, False)
             else:
                 with pytest.raises(DispatchConflict, match="snapshot can't see"):
                     dispatch()

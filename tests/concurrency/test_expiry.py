@@ -1,6 +1,6 @@
-"""Expiry beside claims, dispatches and other workers.
+"""Tests for job expiry racing with claims, dispatches and other workers.
 
-A thread whose clock is moved acts after the expiry, the others act before it.
+A thread with an advanced clock acts after the expiry time; the others act before it.
 """
 
 import pytest
@@ -18,11 +18,11 @@ from tests.tasks import add
 HOUR = 3600
 
 
-def dispatch(dedup="k", **given):
-    return add.using(dedup=dedup, **given).dispatch(1, 2)
+def dispatch(dedup="k", **options):
+    return add.using(dedup=dedup, **options).dispatch(1, 2)
 
 
-def later(call, seconds=HOUR):
+def call_with_advanced_clock(call, seconds=HOUR):
     with moving_clock() as clock:
         clock.move(seconds)
         return call()
@@ -32,18 +32,18 @@ def sweep():
     return expiry.sweep(Job.objects.all())
 
 
-def test_a_claim_that_read_the_clock_in_time_does_not_start_both():
+def test_claim_with_earlier_clock_starts_only_replacement_job():
     dispatch(expires=HOUR)
-    new = later(dispatch).job
+    new = call_with_advanced_clock(dispatch).job
     Job.objects.filter(pk=new.pk).run_now()
     assert ids(claim()) == [new.pk]
 
 
-def test_a_job_that_starts_at_the_last_moment_keeps_its_id():
+def test_job_started_just_before_expiry_keeps_dedup_id():
     job = dispatch(expires=HOUR).job
     with (
         paused(duplicates, "find_holders", after=True) as pause,
-        in_thread(lambda: later(dispatch)) as caller,
+        in_thread(lambda: call_with_advanced_clock(dispatch)) as caller,
     ):
         pause.wait()
         assert ids(claim()) == [job.pk]
@@ -51,7 +51,7 @@ def test_a_job_that_starts_at_the_last_moment_keeps_its_id():
         assert caller.result() == (job, "skipped")
 
 
-def test_a_job_that_expires_during_a_dispatch_is_not_revived():
+def test_job_expiring_during_dispatch_is_not_revived():
     job = dispatch(expires=HOUR).job
     with (
         paused(duplicates, "find_holders", after=True) as pause,
@@ -63,7 +63,7 @@ def test_a_job_that_expires_during_a_dispatch_is_not_revived():
         assert caller.result().added
 
 
-def test_a_job_that_is_given_back_too_late_during_a_dispatch_loses_its_id():
+def test_expired_job_released_during_dispatch_loses_dedup_id():
     dispatch(expires=HOUR)
     [ahead] = claim()
     expire(ahead)
@@ -77,19 +77,19 @@ def test_a_job_that_is_given_back_too_late_during_a_dispatch_loses_its_id():
         assert caller.result().added
 
 
-def test_of_dispatches_beside_workers_one_gets_the_id():
+def test_one_concurrent_dispatch_takes_expired_dedup_id():
     expire(old := dispatch(expires=HOUR).job)
     callers = [dispatch, lambda: dispatch(expires=HOUR)] * 2
-    done = run_together([*callers, sweep, sweep])[:4]
-    assert sum(one.added for one in done) == 1
+    results = run_together([*callers, sweep, sweep])[:4]
+    assert sum(one.added for one in results) == 1
     assert [one.kind for one in old.timeline()].count("expired") == 1
 
 
-def test_a_job_that_starts_during_its_check_is_not_cancelled():
+def test_job_started_during_sweep_is_not_cancelled():
     job = dispatch(expires=HOUR).job
     with (
         paused(db, "write_transaction") as pause,
-        in_thread(lambda: later(sweep)) as worker,
+        in_thread(lambda: call_with_advanced_clock(sweep)) as worker,
     ):
         pause.wait()
         assert ids(claim()) == [job.pk]
@@ -99,16 +99,16 @@ def test_a_job_that_starts_during_its_check_is_not_cancelled():
 
 
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="one lock for the whole file")
-def test_a_locked_job_is_checked_again():
+def test_locked_job_is_expired_by_later_sweep():
     held, free = (dispatch(key, expires=HOUR).job for key in "ab")
     with locked([held]):
-        later(sweep)
+        call_with_advanced_clock(sweep)
     assert (row(held)["status"], row(free)["status"]) == ("pending", "cancelled")
-    later(sweep, 2 * HOUR)
+    call_with_advanced_clock(sweep, 2 * HOUR)
     assert row(held)["status"] == "cancelled"
 
 
-def test_a_lost_connection_leaves_nothing_half_done(monkeypatch):
+def test_lost_connection_leaves_no_partial_changes(monkeypatch):
     def lose_connection(*_):
         connection.close()
         raise DatabaseError

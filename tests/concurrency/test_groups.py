@@ -1,4 +1,4 @@
-"""Jobs that wait for a group, beside the last settles, dispatches and looks of others."""
+"""Tests for jobs that wait for a group, racing with settles, dispatches and checks."""
 
 from django.db import transaction
 
@@ -13,30 +13,30 @@ from tests.tasks import add
 FAILED = Failed({"message": "as asked"})
 
 
-def after(done="g", **options):
-    return add.using(after_group=done, **options).dispatch(1, 2).job
+def dispatch_after_group(group="g", **options):
+    return add.using(after_group=group, **options).dispatch(1, 2).job
 
 
-def look():
+def check_groups():
     return Job.objects.start_after_groups().started
 
 
-def waits(job):
+def is_waiting(job):
     return GroupWait.objects.filter(pk=job.pk).exists()
 
 
-def test_the_last_settles_at_once():
-    """Neither sees the other, the looks that follow do: it starts, and once."""
+def test_concurrent_last_settles_start_waiting_job_once():
+    """The settles don't see each other, but the checks that follow start the job once."""
     for _ in range(5):
         JobFactory.create_batch(4, group="g")
-        job = after()
-        held = claim()
-        assert len(held) == 4
+        job = dispatch_after_group()
+        claimed = claim()
+        assert len(claimed) == 4
 
-        def end(number, held=held):
+        def end(number, claimed=claimed):
             outcome = FAILED if number % 2 else Succeeded()
-            Job.objects.settle([(held[number], outcome)])
-            return look()
+            Job.objects.settle([(claimed[number], outcome)])
+            return check_groups()
 
         assert sum(together(4, end)) == 1
         assert ids(claim()) == [job.pk]
@@ -44,64 +44,63 @@ def test_the_last_settles_at_once():
         Job.objects.all().delete()
 
 
-def test_many_looks_at_once():
-    """Each job is started by one of them."""
+def test_concurrent_checks_start_each_job_once():
     for _ in range(5):
         last = JobFactory(group="g")
-        jobs = [after() for _ in range(6)]
+        jobs = [dispatch_after_group() for _ in range(6)]
         Job.objects.filter(pk=last.pk).delete()
-        assert sum(together(4, lambda number: look())) == 6
-        assert not any(map(waits, jobs))
+        assert sum(together(4, lambda number: check_groups())) == 6
+        assert not any(map(is_waiting, jobs))
         Job.objects.all().delete()
 
 
-def test_a_dispatch_and_the_last_settle_at_once():
-    """Whichever commits last looks last, and sees the other."""
+def test_dispatch_racing_with_last_settle():
+    """Whichever commits last checks the group last and sees the other's changes."""
     for _ in range(10):
         JobFactory(group="g")
-        [held] = claim()
+        [claimed] = claim()
 
-        def end(held=held):
-            Job.objects.settle([(held, Succeeded())])
-            look()
+        def end(claimed=claimed):
+            Job.objects.settle([(claimed, Succeeded())])
+            check_groups()
 
-        job, _ = run_together([after, end])
-        assert not waits(job)
+        job, _ = run_together([dispatch_after_group, end])
+        assert not is_waiting(job)
         assert row(job)["blocked"] == 0
         Job.objects.all().delete()
 
 
-def test_the_last_job_and_a_cancel_by_hand_at_once():
+def test_last_settle_racing_with_manual_cancel():
     for _ in range(5):
         JobFactory(group="g")
-        [held] = claim()
+        [claimed] = claim()
         other = JobFactory(group="g")
-        job = after()
+        job = dispatch_after_group()
 
-        def end(held=held):
-            Job.objects.settle([(held, Succeeded())])
-            look()
+        def end(claimed=claimed):
+            Job.objects.settle([(claimed, Succeeded())])
+            check_groups()
 
         run_together([end, Job.objects.filter(pk=other.pk).cancel])
-        assert not waits(job)
+        assert not is_waiting(job)
         Job.objects.all().delete()
 
 
-def test_what_is_dispatched_while_a_look_finds_the_group_done():
-    """The look answers for what it knew to wait; what came later has jobs of its own."""
+def test_job_dispatched_during_check_keeps_waiting():
+    """A check starts only jobs it already knew of; later ones may await newer members."""
     last = JobFactory(group="g")
-    job = after()
+    job = dispatch_after_group()
     Job.objects.filter(pk=last.pk).delete()
     with (
         paused(groups, "_newest_unfinished", after=True) as pause,
-        in_thread(look) as background,
+        in_thread(check_groups) as background,
     ):
         pause.wait()
         with transaction.atomic():
             add.using(group="g").dispatch(1, 2)
-            later = after()
-        assert waits(later)
+            later = dispatch_after_group()
+        assert is_waiting(later)
         pause.resume()
     assert background.result() == 1
-    assert not waits(job)
-    assert waits(later)
+    assert not is_waiting(job)
+    assert is_waiting(later)

@@ -1,4 +1,4 @@
-"""Real idle workers start a job because they are woken: no poll comes within the test."""
+"""Tests that idle worker processes are woken for new jobs without polling."""
 
 import os
 import signal
@@ -15,26 +15,28 @@ from tests.support.notify_listeners import all_sleep, holders
 from tests.support.workers import SETTINGS, with_worker_tasks
 from tests.tasks import add
 
-# A look at every ten minutes: whatever a test waits for, it does not wait for that.
-SELDOM = {**SETTINGS, "POLL_INTERVAL": 10 * DEADLINE}
+# The poll interval is far longer than any wait in these tests, so polling can't make one pass.
+RARE_POLL_SETTINGS = {**SETTINGS, "POLL_INTERVAL": 10 * DEADLINE}
 
 
 @pytest.fixture(autouse=True)
-def known():
+def registered_worker_tasks():
     if connection.vendor == "postgresql":
-        # Of the worker of the test before, which the server may yet have to notice.
+        # Wait until the server has noticed that the previous test's worker is gone.
         eventually(lambda: not holders())
     with with_worker_tasks():
         yield
 
 
 @pytest.fixture
-def idle(worker_process):
-    """Start a worker that polls seldom, and return it when it has nothing more to do."""
+def start_idle_worker(worker_process):
+    """Return a function that starts a rarely polling worker and waits until it is idle."""
 
     def start(*arguments, **settings):
-        process = worker_process(*arguments, settings={**SELDOM, **settings})
-        runs(process, add.dispatch(1, 2).job)
+        process = worker_process(
+            *arguments, settings={**RARE_POLL_SETTINGS, **settings}
+        )
+        wait_for_success(process, add.dispatch(1, 2).job)
         if connection.vendor == "postgresql":
             eventually(holders)
         return process
@@ -42,7 +44,7 @@ def idle(worker_process):
     return start
 
 
-def runs(process, job):
+def wait_for_success(process, job):
     def succeeded():
         assert process.is_running, process.output
         values = row(job)
@@ -53,70 +55,70 @@ def runs(process, job):
 
 
 @pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
-def test_each_dispatch_wakes_an_idle_worker(idle, mode):
-    process = idle(mode)
+def test_each_dispatch_wakes_idle_worker(start_idle_worker, mode):
+    process = start_idle_worker(mode)
     for number in range(3):
-        runs(process, add.dispatch(number, 2).job)
+        wait_for_success(process, add.dispatch(number, 2).job)
     many = Job.objects.dispatch_many([add.spec(1, number) for number in range(20)])
     for dispatched in many:
-        runs(process, dispatched.job)
+        wait_for_success(process, dispatched.job)
 
 
-def test_a_dispatch_in_a_transaction_wakes_at_its_commit(idle):
-    process = idle()
+def test_dispatch_in_transaction_wakes_worker_on_commit(start_idle_worker):
+    process = start_idle_worker()
     with transaction.atomic():
         job = add.dispatch(1, 2).job
         if connection.vendor == "postgresql":
-            # What the worker would be told, it would be told by now.
+            # By now the worker would have received any premature notification.
             eventually(holders)
         assert row(job)["claims"] == 0
-    runs(process, job)
+    wait_for_success(process, job)
 
 
-def test_a_delayed_job_starts_when_it_is_due(idle):
-    """Its dispatch wakes the worker, which then sleeps until the job is due."""
-    process = idle()
+def test_delayed_job_starts_when_due(start_idle_worker):
+    """The dispatch wakes the worker, which then sleeps until the job is due."""
+    process = start_idle_worker()
     job = add.using(delay=0.5).dispatch(1, 2).job
-    runs(process, job)
+    wait_for_success(process, job)
     values = row(job)
     assert values["started_at"] >= values["run_at"]
 
 
 @pytest.mark.slow
-def test_a_retry_by_hand_wakes_it(idle):
-    """An update of the row, by whatever program, that makes a job due."""
-    process = idle()
+def test_manual_update_of_run_at_wakes_worker(start_idle_worker):
+    """Any UPDATE that makes a job due wakes the worker, whichever program runs it."""
+    process = start_idle_worker()
     job = add.using(delay=3600).dispatch(1, 2).job
     assert row(job)["status"] == Status.PENDING
     Job.objects.filter(pk=job.pk).update(run_at=db.DatabaseNow())
-    runs(process, job)
+    wait_for_success(process, job)
 
 
 @pytest.mark.slow
-def test_a_change_of_the_queue_wakes_it(idle):
-    """Of a job that was due before, in a queue that the worker does not take."""
-    process = idle("--queues=default")
+def test_queue_change_wakes_worker(start_idle_worker):
+    """The job was already due, but in a queue that the worker doesn't serve."""
+    process = start_idle_worker("--queues=default")
     job = add.using(queue="mail").dispatch(1, 2).job
-    runs(process, add.dispatch(1, 2).job)
+    wait_for_success(process, add.dispatch(1, 2).job)
     assert row(job)["claims"] == 0
     if connection.vendor == "postgresql":
         eventually(all_sleep)
     Job.objects.filter(pk=job.pk).change(queue="default")
-    runs(process, job)
+    wait_for_success(process, job)
 
 
 @pytest.mark.slow
-def test_a_resume_wakes_it(idle):
-    """Nothing of the job itself has changed."""
-    process = idle()
+def test_resuming_queue_wakes_worker(start_idle_worker):
+    """The worker wakes although the job's own row hasn't changed."""
+    process = start_idle_worker()
     Queue.objects.pause("mail")
     job = add.using(queue="mail").dispatch(1, 2).job
-    runs(process, add.dispatch(1, 2).job)
+    wait_for_success(process, add.dispatch(1, 2).job)
     assert row(job)["claims"] == 0
     if connection.vendor == "postgresql":
         eventually(all_sleep)
     Queue.objects.resume("mail")
-    runs(process, job)
+    wait_for_success(process, job)
 
 
 @pytest.mark.slow
@@ -126,7 +128,7 @@ def test_without_notify_no_worker_listens(worker_process):
     off = {**SETTINGS, "NOTIFY": False, "POLL_INTERVAL": 0.05}
     process = worker_process("--processes=1", settings=off)
     for number in range(3):
-        runs(process, add.dispatch(number, 2).job)
+        wait_for_success(process, add.dispatch(number, 2).job)
         assert holders() == set()
     with connection.cursor() as cursor:
         cursor.execute(
@@ -136,34 +138,34 @@ def test_without_notify_no_worker_listens(worker_process):
         assert cursor.fetchone() == (0,)
 
 
-def test_a_listener_that_is_cut_off_comes_back(idle):
+def test_disconnected_listener_reconnects(start_idle_worker):
     if connection.vendor != "postgresql":
         pytest.skip("no other database tells")
-    process = idle()
+    process = start_idle_worker()
     [former] = eventually(holders)
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_terminate_backend(%s)", [former])
     eventually(lambda: holders() - {former})
     for number in range(3):
-        runs(process, add.dispatch(number, 2).job)
+        wait_for_success(process, add.dispatch(number, 2).job)
 
 
-def test_a_killed_worker_waits_no_longer(idle):
-    """What it held belongs to its session, which ends with it."""
+def test_killed_worker_no_longer_counts_as_listening(start_idle_worker):
+    """The worker's lock belongs to its database session, which ends with the process."""
     if connection.vendor != "postgresql":
         pytest.skip("no other database tells")
-    process = idle("--in-process")
+    process = start_idle_worker("--in-process")
     assert len(eventually(holders)) == 1
     os.kill(process.pid, signal.SIGKILL)
     eventually(lambda: not holders())
 
 
 @pytest.mark.slow
-def test_two_idle_workers_share_what_comes(idle):
-    first, second = idle(), idle()
+def test_two_idle_workers_share_new_jobs(start_idle_worker):
+    first, second = start_idle_worker(), start_idle_worker()
     jobs = [add.dispatch(number, 2).job for number in range(20)]
     for job in jobs:
-        runs(first, job)
+        wait_for_success(first, job)
     assert second.is_running, second.output
-    # One may have been claimed ahead, and given back by a process that was kept from going on.
+    # Don't check `claims`: a stalled process may have claimed a job ahead and released it.
     assert {(row(job)["attempts"], row(job)["recoveries"]) for job in jobs} == {(1, 0)}

@@ -1,4 +1,4 @@
-"""Force release beside the worker that holds the lease."""
+"""Tests for force_release() racing with the worker that holds the lease."""
 
 from datetime import timedelta
 
@@ -9,12 +9,12 @@ from django_leasequeue.jobs import lease
 from django_leasequeue.jobs import settle as settle_module
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Snoozed, Succeeded
-from tests.admin.actions import asked, confirmed
+from tests.admin.actions import confirm_action, request_action
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread, paused, together
 from tests.support.job_rows import claim, ids, locked, row
 
-one_lock = pytest.mark.skipif(
+requires_row_locks = pytest.mark.skipif(
     settings.DATABASE == "sqlite", reason="one lock for the whole file"
 )
 
@@ -23,8 +23,8 @@ SNOOZED = Snoozed(timedelta(0))
 
 
 def force_release(*jobs):
-    done = Job.objects.filter(pk__in=ids(jobs)).force_release()
-    return {kind: found for kind, found in done._asdict().items() if found}
+    result = Job.objects.filter(pk__in=ids(jobs)).force_release()
+    return {kind: job_ids for kind, job_ids in result._asdict().items() if job_ids}
 
 
 def settle(*held, outcome=SUCCEEDED):
@@ -32,78 +32,78 @@ def settle(*held, outcome=SUCCEEDED):
     return [one.verdict.value for one in settled]
 
 
-@one_lock
-def test_178_a_locked_row_holds_up_no_other_row():
-    """Nor is its lock waited for, which may be its worker's."""
+@requires_row_locks
+def test_locked_row_does_not_block_other_rows():
+    """force_release() doesn't wait for a row lock, which the job's worker may hold."""
     held, *others = JobFactory.create_batch(3, leased=True)
     with locked([held]):
-        told = force_release(held, *others)
-    assert told == {"busy": {held.pk}, "released": set(ids(others))}
+        result = force_release(held, *others)
+    assert result == {"busy": {held.pk}, "released": set(ids(others))}
     assert row(held)["status"] == "running"
 
 
-def test_a_job_that_ends_after_it_was_chosen():
-    """As between the page that asks and its answer: its outcome stays."""
+def test_job_finished_after_selection_is_unchanged():
+    """A job that finishes before the release, e.g. during confirmation, keeps its outcome."""
     job = JobFactory()
     [held] = claim()
     with (
         paused(lease, "_force_some") as pause,
-        in_thread(lambda: force_release(job)) as one,
+        in_thread(lambda: force_release(job)) as thread,
     ):
         pause.wait()
         assert settle(held) == ["written"]
         before = row(job)
         pause.resume()
-        assert one.result() == {"not_running": {job.pk}}
+        assert thread.result() == {"not_running": {job.pk}}
     assert row(job) == before
 
 
-def test_178_a_new_run_between_the_confirmation_and_the_write(admin_client):
-    """It keeps its lease, and the page says so; the run that was seen had ended."""
+def test_run_started_after_confirmation_keeps_lease(admin_client):
+    """The run that the user saw has ended; the new run keeps its lease and is reported."""
     job, other = JobFactory(), JobFactory(leased=True)
     [held] = claim()
-    html = asked(admin_client, "release", job, other)
+    html = request_action(admin_client, "release", job, other)
     with (
         paused(lease, "_force_some") as pause,
-        in_thread(lambda: confirmed(admin_client, html)) as one,
+        in_thread(lambda: confirm_action(admin_client, html)) as thread,
     ):
         pause.wait()
         assert settle(held, outcome=SNOOZED) == ["written"]
         [again] = claim()
         before = row(job)
         pause.resume()
-        told = one.result()
-    assert f"since a worker has claimed it again: {job.pk}." in told
-    assert "1 job was released from its worker and requeued." in told
+        result = thread.result()
+    assert f"since a worker has claimed it again: {job.pk}." in result
+    assert "1 job was released from its worker and requeued." in result
     assert (again.id, before["processing_token"]) == (job.pk, again.token)
     assert row(job) == before
 
 
-@one_lock
-def test_a_settle_that_has_the_row():
-    """It comes first; the release does not wait for it."""
+@requires_row_locks
+def test_job_being_settled_is_busy():
+    """The settle wins, and the release doesn't wait for it."""
     job = JobFactory()
     [held] = claim()
     failed = Failed({"message": "as asked"})
     with (
         paused(settle_module, "_write") as pause,
-        in_thread(lambda: settle(held, outcome=failed)) as one,
+        in_thread(lambda: settle(held, outcome=failed)) as thread,
     ):
         pause.wait()
         assert force_release(job) == {"busy": {job.pk}}
         pause.resume()
-        assert one.result() == ["written"]
+        assert thread.result() == ["written"]
     assert row(job)["status"] == "failed"
 
 
-def test_settled_or_released_and_never_both():
-    """Of twenty jobs each has one end, and who was refused is told."""
+def test_job_is_settled_or_released_never_both():
+    """Each of 20 jobs is either settled or released, and the loser is informed."""
     JobFactory.create_batch(20)
     held = claim()
-    chosen = set(ids(held))
+    all_ids = set(ids(held))
 
     def settled(one):
-        """Tried again while a release has the row, as a worker does."""
+        """Settle the job, retrying like a worker while a release has the row locked."""
         verdict = "busy"
         while verdict == "busy":
             [verdict] = settle(one)
@@ -114,11 +114,11 @@ def test_settled_or_released_and_never_both():
             return {one.id: settled(one) for one in held}
         return force_release(*(held[::-1] if number == 1 else held[1::2]))
 
-    verdicts, *told = together(3, work)
+    verdicts, *result = together(3, work)
     written = {pk for pk, verdict in verdicts.items() if verdict == "written"}
-    released = [pk for one in told for pk in one.get("released", ())]
+    released = [pk for one in result for pk in one.get("released", ())]
     assert len(released) == len(set(released))
-    assert written.isdisjoint(released) and written | set(released) == chosen
+    assert written.isdisjoint(released) and written | set(released) == all_ids
     assert set(Job.objects.pending().values_list("pk", flat=True)) == set(released)
     assert {pk for pk, verdict in verdicts.items() if verdict == "lost"} == set(
         released

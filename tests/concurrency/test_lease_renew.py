@@ -1,4 +1,4 @@
-"""Renewals beside recoveries, outcomes and other people's locks."""
+"""Tests for lease renewal racing with recoveries, settles and row locks."""
 
 import threading
 
@@ -15,16 +15,16 @@ from tests.support.factories import JobFactory
 from tests.support.helpers import run_together
 from tests.support.job_rows import claim, ids, locked, outrun_by_its_lease, row
 
-has_row_locks = pytest.mark.skipif(
+requires_row_locks = pytest.mark.skipif(
     "not connection.features.has_select_for_update",
     reason="one lock for the whole file",
 )
 ROUNDS = 15
-NONE = set()
+NO_IDS = set()
 
 
-def held(count=1):
-    """Jobs that this worker holds by one token."""
+def create_claimed_jobs(count=1):
+    """Create `count` jobs and claim them with a single token."""
     JobFactory.create_batch(count)
     return claim()
 
@@ -34,30 +34,30 @@ def end_lease(job, seconds=-1):
 
 
 def test_recovery_before_renewal():
-    """The job is another's: the old token renews nothing, the new one does."""
-    [late] = held()
+    """After another worker recovers the job, only the new token can renew it."""
+    [late] = create_claimed_jobs()
     end_lease(late)
     [again] = claim()
-    assert Job.objects.renew(late.token) == Renewal(NONE, NONE, NONE)
+    assert Job.objects.renew(late.token) == Renewal(NO_IDS, NO_IDS, NO_IDS)
     assert Job.objects.renew(again.token).renewed == {late.id}
 
 
 def test_renewal_before_recovery():
-    """A lease that was renewed in time is no other worker's."""
-    [job] = held()
+    """A lease that was renewed in time can't be recovered by another worker."""
+    [job] = create_claimed_jobs()
     end_lease(job, 60)
     assert Job.objects.renew(job.token).renewed == {job.id}
     assert claim() == []
 
 
-def test_renewal_and_recovery_at_the_lease_end(settings):
-    """At the very moment when the lease ends, exactly one of the two gets the job.
+def test_renewal_races_with_recovery_at_lease_expiry(settings):
+    """At the moment the lease expires, either the renewal or the recovery succeeds.
 
-    Fails with a renewal that does not look at the lease's end.
+    Fails if the renewal doesn't check the lease's expiry time.
     """
     settings.LEASEQUEUE = {"LEASE": 300, "SAFETY_BUFFER": 0}
     for turn in range(ROUNDS):
-        [job] = held()
+        [job] = create_claimed_jobs()
         end_lease(job, 0.001 * turn)
         renewal, again = run_together(
             [lambda job=job: Job.objects.renew(job.token), claim]
@@ -74,46 +74,46 @@ def test_renewal_and_recovery_at_the_lease_end(settings):
         Job.objects.all().delete()
 
 
-@has_row_locks
-def test_lease_ends_while_the_renewal_is_on_its_way(settings):
-    """Locked in time, but the update comes too late: lost, and then another's."""
+@requires_row_locks
+def test_lease_expires_during_renewal(settings):
+    """If the lease expires between the lock and the UPDATE, the job is lost and recovered."""
     settings.LEASEQUEUE = {"LEASE": 300, "SAFETY_BUFFER": 0}
     job, renewal = outrun_by_its_lease(
-        lambda: held()[0], lambda job: Job.objects.renew(job.token)
+        lambda: create_claimed_jobs()[0], lambda job: Job.objects.renew(job.token)
     )
-    assert renewal == Renewal(NONE, {job.id}, NONE)
+    assert renewal == Renewal(NO_IDS, {job.id}, NO_IDS)
     assert ids(claim()) == [job.id]
 
 
-@has_row_locks
-def test_busy_rows_hold_up_no_others():
-    """A job whose row is locked is told as busy, and its neighbours are renewed meanwhile.
+@requires_row_locks
+def test_locked_row_does_not_block_other_renewals():
+    """A job with a locked row is reported as busy, and the other jobs are renewed.
 
-    Fails, by the deadline, without SKIP LOCKED.
+    Times out without SKIP LOCKED.
     """
-    first, busy, last = held(3)
+    first, busy, last = create_claimed_jobs(3)
     for job in (first, busy, last):
         end_lease(job, 100)
     before = row(busy)
     with locked([busy]):
-        found = Job.objects.renew(busy.token)
-        assert found == Renewal({first.id, last.id}, NONE, {busy.id})
+        renewal = Job.objects.renew(busy.token)
+        assert renewal == Renewal({first.id, last.id}, NO_IDS, {busy.id})
         assert row(busy) == before
     assert Job.objects.renew(busy.token).renewed == {first.id, busy.id, last.id}
 
 
-@has_row_locks
-def test_locked_and_past_is_lost():
-    """A lease that has ended is lost, locked or not."""
-    [job] = held()
+@requires_row_locks
+def test_locked_expired_lease_is_lost():
+    """An expired lease is reported as lost even if its row is locked."""
+    [job] = create_claimed_jobs()
     end_lease(job)
     with locked([job]):
-        assert Job.objects.renew(job.token) == Renewal(NONE, {job.id}, NONE)
+        assert Job.objects.renew(job.token) == Renewal(NO_IDS, {job.id}, NO_IDS)
 
 
-def test_renewal_beside_outcomes():
-    """A keeper renews on and on while outcomes are written: none is lost, none is delayed."""
-    jobs = held(30)
+def test_renewal_concurrent_with_settles():
+    """Continuous renewal while jobs are settled loses no lease and blocks no outcome."""
+    jobs = create_claimed_jobs(30)
     token = jobs[0].token
     stop = threading.Event()
 

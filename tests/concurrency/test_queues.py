@@ -1,4 +1,4 @@
-"""Pause and resume under races, and as real workers see them."""
+"""Tests for pausing and resuming queues concurrently and with real workers."""
 
 import threading
 import uuid
@@ -19,29 +19,29 @@ TURNS = 6
 
 
 @pytest.fixture(autouse=True)
-def known():
+def registered_worker_tasks():
     with with_worker_tasks():
         yield
 
 
-# --- Those who pause and resume
+# --- Concurrent pauses and resumes
 
 
-def test_of_many_who_do_the_same_at_once_one_changes_something():
-    """Also of those who make the row; whose name is in it is who was told so."""
+def test_only_one_concurrent_pause_or_resume_takes_effect():
+    """Exactly one caller gets True and is recorded, even if the row doesn't exist yet."""
     for turn in range(TURNS):
-        answers = together(6, lambda n: Queue.objects.pause("mail", by=f"{n}"))
-        assert sorted(answers) == [False] * 5 + [True], answers
-        assert Queue.objects.get().paused_by == str(answers.index(True))
-        answers = together(6, lambda n: Queue.objects.resume("mail", by=f"{n}"))
-        assert sorted(answers) == [False] * 5 + [True], answers
-        assert Queue.objects.get().resumed_by == str(answers.index(True))
+        results = together(6, lambda n: Queue.objects.pause("mail", by=f"{n}"))
+        assert sorted(results) == [False] * 5 + [True], results
+        assert Queue.objects.get().paused_by == str(results.index(True))
+        results = together(6, lambda n: Queue.objects.resume("mail", by=f"{n}"))
+        assert sorted(results) == [False] * 5 + [True], results
+        assert Queue.objects.get().resumed_by == str(results.index(True))
         if turn % 2:
             Queue.objects.all().delete()
 
 
-def test_pauses_and_resumes_alternate_whatever_the_race():
-    """Each that changed something was followed by one of the other kind."""
+def test_effective_pauses_and_resumes_alternate():
+    """Among the calls that return True, pauses and resumes strictly alternate."""
 
     def work(number):
         verb = Queue.objects.resume if number % 2 else Queue.objects.pause
@@ -57,16 +57,16 @@ def test_pauses_and_resumes_alternate_whatever_the_race():
 # --- Claims
 
 
-def test_no_claim_that_begins_after_a_pause_takes_a_job_of_the_queue():
-    """Whatever others do meanwhile; and the other queue is never held up."""
+def test_claim_started_after_pause_skips_queue():
+    """No claim that starts after a pause takes the queue's jobs; other queues continue."""
     for name in ("mail", "post"):
         JobFactory.create_batch(5, queue=name)
     done = threading.Event()
-    # Of each claim when it began, by clock.now(), and the queues that it took jobs of.
-    looks = []
+    # For each claim, this holds its start time (clock.now()) and the queues of its jobs.
+    claim_log = []
 
     def since(instant):
-        return [queues for began, queues in list(looks) if began > instant]
+        return [queues for began, queues in list(claim_log) if began > instant]
 
     def toggle():
         try:
@@ -87,9 +87,9 @@ def test_no_claim_that_begins_after_a_pause_takes_a_job_of_the_queue():
         while not done.is_set():
             token, began = uuid.uuid4(), clock.now()
             claim = Job.objects.claim(QueueSelection(), 100, token, "host:1")
-            looks.append((began, {job.queue for job in claim.jobs}))
+            claim_log.append((began, {job.queue for job in claim.jobs}))
             held = {job.id for job in claim.jobs}
-            while held:  # a row that another caller has locked is passed over
+            while held:  # release() skips rows that another session has locked.
                 held -= Job.objects.release(token)
 
     run_together([toggle, work, work])
@@ -99,7 +99,7 @@ def test_no_claim_that_begins_after_a_pause_takes_a_job_of_the_queue():
 # --- Workers
 
 
-def succeeded(jobs, process):
+def wait_for_success(jobs, process):
     def all_have():
         assert process.is_running, process.output
         seen = {row["status"] for pk, row in table().items() if pk in jobs}
@@ -109,41 +109,41 @@ def succeeded(jobs, process):
     eventually(all_have)
 
 
-def dispatched(queue, count):
-    """Dispatch so many quick jobs; return their ids."""
+def dispatch_jobs(queue, count):
+    """Dispatch `count` fast jobs and return their ids."""
     specs = [tasks.add.using(queue=queue).spec(1, number) for number in range(count)]
     return {dispatch.job.pk for dispatch in Job.objects.dispatch_many(specs)}
 
 
 @pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
-def test_workers_start_no_job_of_a_paused_queue(worker_process, announcement, mode):
-    """They take the others, and let what runs go on; a resume lets all start."""
+def test_workers_start_no_job_of_paused_queue(worker_process, announcement, mode):
+    """Running jobs and other queues continue; resuming starts the waiting jobs."""
     process = worker_process(mode, settings=SETTINGS)
     Job.objects.dispatch(
         tasks.announce_then_wait, args=[announcement.path], queue="mail"
     )
     announcement.wait()
     assert Queue.objects.pause("mail", by="ann")
-    # By then a claim that had begun before the pause is over.
-    succeeded(dispatched("post", 1), process)
-    held = dispatched("mail", 20)
-    succeeded(dispatched("post", 20), process)
+    # Once this job has run, any claim that started before the pause has finished.
+    wait_for_success(dispatch_jobs("post", 1), process)
+    held = dispatch_jobs("mail", 20)
+    wait_for_success(dispatch_jobs("post", 20), process)
     announcement.release()
     eventually(lambda: statuses()[Status.SUCCEEDED] == 22)
-    succeeded(dispatched("post", 20), process)
+    wait_for_success(dispatch_jobs("post", 20), process)
     assert {table()[pk]["claims"] for pk in held} == {0}
     assert Queue.objects.resume("mail", by="ann")
-    succeeded(held, process)
+    wait_for_success(held, process)
 
 
-def test_what_was_claimed_ahead_when_the_queue_was_paused_is_given_back(
+def test_jobs_claimed_ahead_are_released_after_pause(
     worker_process, announcement, tmp_path
 ):
-    """It may start until a second after its claim, as ever; then it is not taken again."""
+    """A job claimed ahead may start for one second; once released it isn't claimed again."""
     modules = [*SETTINGS["TASK_MODULES"], "tests.support.tasks.claim_far_ahead"]
     process = worker_process("--threads=1", settings={"TASK_MODULES": modules})
-    # Quick ones, so that the worker claims ahead.
-    succeeded(dispatched("mail", 50), process)
+    # Run fast jobs first so that the worker starts claiming ahead.
+    wait_for_success(dispatch_jobs("mail", 50), process)
     path = tmp_path / "runs"
     first = tasks.announce_then_wait.using(queue="mail", priority=1)
     behind = tasks.record_run.using(queue="mail")
@@ -159,9 +159,9 @@ def test_what_was_claimed_ahead_when_the_queue_was_paused_is_given_back(
     assert Queue.objects.pause("mail")
     eventually(lambda: {table()[pk]["status"] for pk in held} == {Status.PENDING})
     announcement.release()
-    succeeded({blocking, *dispatched("post", 20)}, process)
+    wait_for_success({blocking, *dispatch_jobs("post", 20)}, process)
     assert claimed_ahead()
     assert not path.exists()
     assert Queue.objects.resume("mail")
-    succeeded(set(held), process)
+    wait_for_success(set(held), process)
     assert len(path.read_text().split()) == 5

@@ -1,4 +1,4 @@
-"""Rates and several limits under races: no start too many, no deadlock, no job forgotten."""
+"""Tests that races on rate limits and multiple limits cause no overrun or deadlock."""
 
 import random
 from datetime import timedelta
@@ -16,7 +16,7 @@ from tests.support.helpers import eventually, in_thread, paused, together
 from tests.support.job_rows import claim, ids
 from tests.tasks import add
 
-with_row_locks = pytest.mark.skipif(
+requires_row_locks = pytest.mark.skipif(
     connection.vendor == "sqlite", reason="a writer to SQLite is alone"
 )
 
@@ -30,15 +30,15 @@ def settle(job):
     eventually(lambda: Job.objects.settle(done)[0].verdict.value == "written")
 
 
-def test_workers_at_once_keep_every_limit():
-    """Jobs name their limits in any order, and all of them end."""
-    dice = random.Random(1)
+def test_concurrent_workers_respect_every_limit():
+    """All jobs finish within their limits, in whatever order they list them."""
+    rng = random.Random(1)
     rates = [Rate("a", 2, per=0.2), Rate("b", 3, per=0.3), Rate("c", 1, per=0.05)]
     for _ in range(24):
         dispatch(
-            rate=dice.sample(rates, dice.randint(1, 2)),
-            concurrency=dice.sample("xy", dice.randint(0, 2)),
-            queue=dice.choice("pq"),
+            rate=rng.sample(rates, rng.randint(1, 2)),
+            concurrency=rng.sample("xy", rng.randint(0, 2)),
+            queue=rng.choice("pq"),
         )
 
     def work():
@@ -50,7 +50,7 @@ def test_workers_at_once_keep_every_limit():
     runs = list(Job.objects.order_by("last_attempted_at"))
 
     def of(key):
-        return [job for job in runs if key in {one["key"] for one in job.limits}]
+        return [job for job in runs if key in {limit["key"] for limit in job.limits}]
 
     for rate in rates:
         times = [job.last_attempted_at for job in of(rate.key)]
@@ -61,9 +61,9 @@ def test_workers_at_once_keep_every_limit():
             assert early.finished_at <= late.last_attempted_at
 
 
-@with_row_locks
-def test_two_claims_do_not_both_take_the_last_start():
-    """The second does not wait for the first, and takes other jobs."""
+@requires_row_locks
+def test_two_claims_cannot_both_use_last_allowed_start():
+    """The second claim doesn't wait for the first and takes other jobs instead."""
     rate = Rate("k", 2, per=3600)
     _, last, _ = (dispatch(rate=rate) for _ in range(3))
     claim(1)
@@ -76,14 +76,15 @@ def test_two_claims_do_not_both_take_the_last_start():
     assert claim() == []
 
 
-@with_row_locks
-def test_a_slot_that_is_freed_while_a_job_joins_the_line(monkeypatch):
-    # Else the line's own check would find it.
+@requires_row_locks
+def test_slot_freed_while_job_joins_waiting_line(monkeypatch):
+    # Disable the waiting line's periodic check, which would also find the free slot.
     monkeypatch.setattr(lines, "MIN_POLL_INTERVAL", 3600 * lines.SECOND)
     dispatch(concurrency=["a", "b"])
     [holder] = claim()
     waiting = dispatch(concurrency=["b", "a"])
-    # MariaDB locks the index entry after a lane as well, which must not be the holder's.
+    # MariaDB also locks the index entry after the range it reads. This job keeps that
+    # entry from being the holder's.
     dispatch(concurrency=["c", "d"], queue="zzz", delay=3600)
     with paused(Admission, "admit", after=True) as pause, in_thread(claim) as other:
         pause.wait()
@@ -93,8 +94,8 @@ def test_a_slot_that_is_freed_while_a_job_joins_the_line(monkeypatch):
     assert ids(claim()) == [waiting]
 
 
-@with_row_locks
-def test_a_claim_that_gets_a_part_of_a_job_s_limits_lets_go_of_it():
+@requires_row_locks
+def test_claim_releases_partially_locked_limits():
     rate = Rate("k", 9, per=3600)
     dispatch(rate=rate, concurrency="c")
     settle(*claim())
@@ -104,14 +105,14 @@ def test_a_claim_that_gets_a_part_of_a_job_s_limits_lets_go_of_it():
         frozen.begin()
         frozen.do(lambda: list(WaitingLine.objects.select_for_update()))
         with paused(Admission, "wake_if_freed") as pause, in_thread(claim) as other:
-            # Its first transaction has ended before it went on to other jobs.
+            # The claim's first transaction has ended before it moves on to other jobs.
             pause.wait()
             assert not Job.objects.running().exists()
             pause.resume()
             assert ids(other.result()) == [plain]
 
 
-def test_a_claim_that_fails_before_its_commit_has_used_no_start(monkeypatch):
+def test_failed_claim_does_not_count_against_rate(monkeypatch):
     rate = Rate("k", 1, per=3600)
     first, _ = dispatch(rate=rate), dispatch(rate=rate)
     with monkeypatch.context() as patch:

@@ -1,4 +1,4 @@
-"""Prune beside dispatches, workers, other prunes and other people's locks."""
+"""Tests for prune() racing with dispatches, workers, other prunes and row locks."""
 
 import threading
 from collections import Counter
@@ -18,15 +18,15 @@ from tests.support.helpers import DEADLINE, in_thread, paused, run_together
 from tests.support.job_rows import claim, locked, row, settle_through, table
 from tests.tasks import add
 
-has_row_locks = pytest.mark.skipif(
+requires_row_locks = pytest.mark.skipif(
     "not connection.features.has_select_for_update",
     reason="one lock for the whole file",
 )
 DAY = 24 * 3600
-QUEUED = {"task": add.name, "queue": "default"}
+TASK_AND_QUEUE = {"task": add.name, "queue": "default"}
 
 
-def old(**fields):
+def create_old_job(**fields):
     return JobFactory(succeeded=True, finished_at=DatabaseNow(-2 * DAY), **fields)
 
 
@@ -38,32 +38,32 @@ def bound_task(name="a", **rules):
     return add.using(dedup=Dedup(name, **rules))
 
 
-# --- Between the look and the delete
+# --- Changes between the SELECT and the DELETE
 
 
-def came_back(job):
-    """As a retry by hand does it."""
+def simulate_retry(job):
+    """Make the job pending again, as a manual retry does."""
     Job.objects.filter(pk=job.pk).update(status="pending", finished_at=None)
 
 
-def finished_again(job):
+def simulate_second_finish(job):
     Job.objects.filter(pk=job.pk).update(finished_at=DatabaseNow(), round=2)
 
 
-def was_removed(job):
+def delete_job_row(job):
     Job.objects.filter(pk=job.pk).delete()
 
 
-def was_asked_to_rerun(job):
+def request_rerun(job):
     Job.objects.filter(pk=job.pk).update(rerun=True)
 
 
 @pytest.mark.parametrize(
-    "event", [came_back, finished_again, was_removed, was_asked_to_rerun]
+    "event", [simulate_retry, simulate_second_finish, delete_job_row, request_rerun]
 )
-def test_what_has_changed_since_it_was_looked_at_stays(event):
-    """Fails with a delete by key alone."""
-    job, other = old(), old()
+def test_job_changed_after_selection_is_kept(event):
+    """Fails if the DELETE filters only on the primary key."""
+    job, other = create_old_job(), create_old_job()
     with paused(db, "remove") as pause, in_thread(prune) as pruner:
         pause.wait()
         event(job)
@@ -74,20 +74,20 @@ def test_what_has_changed_since_it_was_looked_at_stays(event):
     assert row(other) is None
 
 
-def test_a_window_that_was_extended_keeps_the_row():
-    """Fails with a delete that does not ask for the window again."""
-    job = old(
-        **QUEUED,
+def test_extended_dedup_window_keeps_row():
+    """Fails if the DELETE doesn't check the dedup window again."""
+    job = create_old_job(
+        **TASK_AND_QUEUE,
         dedup_id="a",
         dedup_ttl=timedelta(hours=1),
         dedup_until=DatabaseNow(60),
     )
-    real = remove._after
+    original = remove._after
 
     def blind(*args):
-        return [(at, pk, True) for at, pk, _ in real(*args)]
+        return [(at, pk, True) for at, pk, _ in original(*args)]
 
-    # As if the window had ended when prune looked.
+    # Pretend that the window had already ended when prune() read the row.
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(remove, "_after", blind)
         assert bound_task(ttl=3600, extend=True).dispatch(1, 2).outcome == "extended"
@@ -98,9 +98,9 @@ def test_a_window_that_was_extended_keeps_the_row():
 # --- Dispatch
 
 
-def test_a_dispatch_that_takes_the_id_over_first():
-    """The id is the new job's; the old row goes without it."""
-    first = old(**QUEUED, dedup_id="a", dedup_hold="finished")
+def test_dispatch_takes_over_dedup_id_before_prune():
+    """The new job keeps the dedup id, and the old row is pruned."""
+    first = create_old_job(**TASK_AND_QUEUE, dedup_id="a", dedup_hold="finished")
     with paused(db, "remove") as pause, in_thread(prune) as pruner:
         pause.wait()
         job, outcome = bound_task().dispatch(1, 2)
@@ -112,9 +112,9 @@ def test_a_dispatch_that_takes_the_id_over_first():
     assert row(job)["dedup_id"] == "a"
 
 
-def test_a_dispatch_that_finds_the_row_and_then_loses_it():
-    """It looks up the holder, prune removes that, and the dispatch makes a new job."""
-    old(**QUEUED, dedup_id="a", dedup_hold="finished")
+def test_holder_pruned_during_dispatch():
+    """If the holder is pruned after the dispatch reads it, the dispatch adds a new job."""
+    create_old_job(**TASK_AND_QUEUE, dedup_id="a", dedup_hold="finished")
     with (
         paused(duplicates, "find_holders", after=True) as pause,
         in_thread(lambda: bound_task().dispatch(1, 2)) as dispatcher,
@@ -127,46 +127,49 @@ def test_a_dispatch_that_finds_the_row_and_then_loses_it():
     assert set(table()) == {job.pk}
 
 
-@has_row_locks
-def test_a_dispatch_in_a_callers_transaction_is_not_waited_for():
-    """The row is left to the next prune, and so it is if the caller rolls back."""
-    held, other = old(**QUEUED, dedup_id="a", dedup_hold="finished"), old()
-    with caller() as one:
-        one.begin()
-        assert one.do(lambda: bound_task().dispatch(1, 2).outcome) == "added"
+@requires_row_locks
+def test_prune_does_not_wait_for_uncommitted_dispatch():
+    """The locked row is left for the next prune, even if the caller rolls back."""
+    held, other = (
+        create_old_job(**TASK_AND_QUEUE, dedup_id="a", dedup_hold="finished"),
+        create_old_job(),
+    )
+    with caller() as session:
+        session.begin()
+        assert session.do(lambda: bound_task().dispatch(1, 2).outcome) == "added"
         assert prune() == {"succeeded": 1}
         assert row(other) is None
-        one.rollback()
+        session.rollback()
     assert row(held)["dedup_id"] == "a"
     assert prune() == {"succeeded": 1}
 
 
-@has_row_locks
-def test_a_dispatch_waits_for_no_more_than_a_step():
-    """One that finds a row which is being removed gets a new job once that is committed."""
-    old(**QUEUED, dedup_id="a", dedup_hold="finished")
+@requires_row_locks
+def test_dispatch_waits_for_at_most_one_prune_batch():
+    """A dispatch whose holder is being deleted adds a job once the deletion commits."""
+    create_old_job(**TASK_AND_QUEUE, dedup_id="a", dedup_hold="finished")
     with (
         paused(deletes, "delete_leftovers", after=True) as pause,
         in_thread(prune) as pruner,
     ):
         pause.wait()
-        with caller() as one:
-            waiting = one.start(lambda: bound_task().dispatch(1, 2).outcome)
-            one.wait_until_sent("leasequeue_job")
+        with caller() as session:
+            waiting = session.start(lambda: bound_task().dispatch(1, 2).outcome)
+            session.wait_until_sent("leasequeue_job")
             pause.resume()
             assert waiting.result(DEADLINE) == "added"
         assert pruner.result() == {"succeeded": 1}
     assert [values["dedup_id"] for values in table().values()] == ["a"]
 
 
-def test_dispatches_of_ids_that_are_being_pruned(monkeypatch):
-    """Every id ends up with one new job, whichever caller came first, and none sees an error."""
+def test_dispatching_dedup_ids_being_pruned(monkeypatch):
+    """Each dedup id gets exactly one new job, and no caller gets an error."""
     monkeypatch.setattr(remove, "PRUNE_ROWS", 4)
     names = [f"id-{number}" for number in range(20)]
     for _ in range(2):
         Job.objects.all().delete()
         for name in names:
-            old(**QUEUED, dedup_id=name, dedup_hold="finished")
+            create_old_job(**TASK_AND_QUEUE, dedup_id=name, dedup_hold="finished")
         calls = [
             lambda step=step: [
                 bound_task(name).dispatch(1, 2) for name in names[::step]
@@ -178,23 +181,24 @@ def test_dispatches_of_ids_that_are_being_pruned(monkeypatch):
         for job, outcome in [*first, *second]:
             outcomes.setdefault(job.dedup_id, []).append(outcome)
         assert all(
-            sorted(found) == ["added", "skipped"] for found in outcomes.values()
+            sorted(id_outcomes) == ["added", "skipped"]
+            for id_outcomes in outcomes.values()
         ), outcomes
         assert set(outcomes) == set(names)
         assert sum(removed, Counter()).total() + prune().total() == len(names)
-        left = table().values()
-        assert sorted(values["dedup_id"] for values in left) == sorted(names)
-        assert {values["status"] for values in left} == {"pending"}
+        remaining = table().values()
+        assert sorted(values["dedup_id"] for values in remaining) == sorted(names)
+        assert {values["status"] for values in remaining} == {"pending"}
 
 
 # --- Workers
 
 
-@has_row_locks
-def test_167_workers_go_on_beside_a_prune():
-    """Case 167: claims, outcomes and dispatches wait for nothing that prune has locked."""
+@requires_row_locks
+def test_prune_does_not_block_workers():
+    """Claims, settles and dispatches don't wait for the locks that prune() holds."""
     for _ in range(20):
-        old()
+        create_old_job()
     JobFactory.create_batch(3)
     [first, *_] = claim(1)
     with (
@@ -202,19 +206,21 @@ def test_167_workers_go_on_beside_a_prune():
         in_thread(prune) as pruner,
     ):
         pause.wait()
-        with caller() as one:
-            assert one.do(lambda: len(claim(1))) == 1
-            [settled] = one.do(lambda: Job.objects.settle([(first, Succeeded("3"))]))
+        with caller() as session:
+            assert session.do(lambda: len(claim(1))) == 1
+            [settled] = session.do(
+                lambda: Job.objects.settle([(first, Succeeded("3"))])
+            )
             assert settled.verdict.value == "written"
-            assert one.do(lambda: Job.objects.renew(first.token)) == (set(),) * 3
-            assert one.do(lambda: bound_task().dispatch(1, 2).outcome) == "added"
+            assert session.do(lambda: Job.objects.renew(first.token)) == (set(),) * 3
+            assert session.do(lambda: bound_task().dispatch(1, 2).outcome) == "added"
         pause.resume()
         assert pruner.result() == {"succeeded": 20}
     assert row(first)["status"] == "succeeded"
 
 
-def test_167_jobs_that_end_while_many_are_pruned(monkeypatch, settings):
-    """Case 167: every outcome is stored, and no job that has not finished is removed."""
+def test_jobs_finishing_during_prune(monkeypatch, settings):
+    """Every outcome is stored, and no unfinished job is deleted."""
     monkeypatch.setattr(remove, "PRUNE_ROWS", 5)
     settings.LEASEQUEUE = {"RETENTION": {"succeeded": {"count": 5}}}
     JobFactory.create_batch(30)
@@ -242,23 +248,23 @@ def test_167_jobs_that_end_while_many_are_pruned(monkeypatch, settings):
 # --- Prunes
 
 
-def test_two_prunes_at_once(monkeypatch):
+def test_concurrent_prunes(monkeypatch):
     """Each row is removed and counted once."""
     monkeypatch.setattr(remove, "PRUNE_ROWS", 4)
     for _ in range(40):
-        old()
+        create_old_job()
     counts = run_together([prune, prune, prune])
     assert sum(counts, prune()).total() == 40
     assert table() == {}
 
 
-# --- Other people's locks
+# --- Locks held by other sessions
 
 
-@has_row_locks
-def test_locked_rows_are_left():
-    """Fails, by the deadline, without SKIP LOCKED."""
-    first, busy, last = old(), old(), old()
+@requires_row_locks
+def test_locked_rows_are_skipped():
+    """Times out without SKIP LOCKED."""
+    first, busy, last = create_old_job(), create_old_job(), create_old_job()
     with locked([busy]):
         assert prune() == {"succeeded": 2}
         assert set(table()) == {busy.pk}
@@ -269,13 +275,13 @@ def test_locked_rows_are_left():
 @pytest.mark.skipif(
     "connection.vendor != 'mysql'", reason="elsewhere an entry of an index has no lock"
 )
-def test_an_id_that_a_caller_was_told_is_taken():
-    """InnoDB locks its entry until their transaction ends: that row is left, others go."""
-    old(dedup_id="a", dedup_hold="finished")
-    old(dedup_id="b", dedup_hold="finished")
-    with caller() as one:
-        one.begin()
-        one.do(lambda: _told_taken("a"))
+def test_row_with_locked_dedup_index_entry_is_skipped():
+    """InnoDB locks the index entry of a duplicate until commit; only that row is kept."""
+    create_old_job(dedup_id="a", dedup_hold="finished")
+    create_old_job(dedup_id="b", dedup_hold="finished")
+    with caller() as session:
+        session.begin()
+        session.do(lambda: _lock_dedup_index_entry("a"))
         assert prune() == {"succeeded": 1}
         assert [values["dedup_id"] for values in table().values()] == ["a"]
     assert prune() == {"succeeded": 1}
@@ -284,7 +290,7 @@ def test_an_id_that_a_caller_was_told_is_taken():
         assert cursor.fetchone()[0] > 1
 
 
-def _told_taken(dedup_id):
+def _lock_dedup_index_entry(dedup_id):
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT queue, dedup_id FROM leasequeue_job FORCE INDEX (leasequeue_dedup) "
@@ -294,12 +300,12 @@ def _told_taken(dedup_id):
         assert len(cursor.fetchall()) == 1
 
 
-# --- All at once
+# --- Stress test
 
 
 @pytest.mark.slow
-def test_a_storm_on_three_ids_whose_jobs_are_not_kept(settings):
-    """Dispatchers, workers and prunes: no error, and one run for each job that was added."""
+def test_dedup_contention_with_zero_retention(settings):
+    """With concurrent dispatches, workers and prunes, each added job runs exactly once."""
     settings.LEASEQUEUE = {"RETENTION": 0}
     dispatched, added, ran = threading.Event(), [], Counter()
 

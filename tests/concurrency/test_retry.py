@@ -1,4 +1,4 @@
-"""Retry by hand beside itself, dispatches, prunes and other people's locks."""
+"""Tests for manual retry() racing with retries, dispatches, prunes and row locks."""
 
 import pytest
 from django.db import connection, transaction
@@ -22,39 +22,42 @@ from tests.support.helpers import (
 from tests.support.job_rows import deadlock, isolation, lock_wait, locked, row, table
 from tests.tasks import add
 
-has_row_locks = pytest.mark.skipif(
+requires_row_locks = pytest.mark.skipif(
     "not connection.features.has_select_for_update",
     reason="one lock for the whole file",
 )
-QUEUED = {"task": add.name, "dedup_hold": "finished"}
+DEDUP_JOB_FIELDS = {"task": add.name, "dedup_hold": "finished"}
 
 
-def lost(**fields):
-    """A failed job without its id."""
-    return JobFactory(failed=True, **QUEUED, released_dedup_id="k", **fields)
+def create_job_with_released_dedup_id(**fields):
+    """Create a failed job that has released its dedup id."""
+    return JobFactory(failed=True, **DEDUP_JOB_FIELDS, released_dedup_id="k", **fields)
 
 
 def retry(*jobs):
-    done = Job.objects.filter(pk__in=[job.pk for job in jobs]).retry()
-    return {kind: ids for kind, ids in done._asdict().items() if ids}
+    result = Job.objects.filter(pk__in=[job.pk for job in jobs]).retry()
+    return {kind: ids for kind, ids in result._asdict().items() if ids}
 
 
 def dispatch():
     return add.using(dedup="k").dispatch(1, 2)
 
 
-# --- Beside another retry
+# --- Racing with another retry
 
 
 @pytest.mark.parametrize("kind", ["with its id", "without"])
-def test_two_people_at_once(kind):
-    """Case 176: one new round, however many press the button."""
+def test_concurrent_retries_start_one_round(kind):
     for _ in range(5):
-        job = lost() if kind == "without" else JobFactory(failed=True, dedup_id="k")
-        answers = together(4, lambda number, job=job: retry(job))
-        assert answers.count({"retried": {job.pk}}) == 1
-        others = [answer for answer in answers if "retried" not in answer]
-        assert all(set(answer) <= {"unfinished", "busy"} for answer in others)
+        job = (
+            create_job_with_released_dedup_id()
+            if kind == "without"
+            else JobFactory(failed=True, dedup_id="k")
+        )
+        results = together(4, lambda number, job=job: retry(job))
+        assert results.count({"retried": {job.pk}}) == 1
+        others = [result for result in results if "retried" not in result]
+        assert all(set(result) <= {"unfinished", "busy"} for result in others)
         after = row(job)
         assert (after["status"], after["round"]) == ("pending", 2)
         assert after["dedup_id"] == "k"
@@ -62,13 +65,13 @@ def test_two_people_at_once(kind):
 
 
 @pytest.mark.parametrize("holder", [None, "finished"])
-def test_two_jobs_of_one_id_at_once(holder):
+def test_concurrent_retries_of_jobs_sharing_dedup_id(holder):
     for _ in range(5):
-        jobs = [lost() for _ in range(4)]
+        jobs = [create_job_with_released_dedup_id() for _ in range(4)]
         if holder:
-            JobFactory(succeeded=True, **QUEUED, dedup_id="k")
-        answers = together(4, lambda number, jobs=jobs: retry(jobs[number]))
-        retried = [answer["retried"] for answer in answers if "retried" in answer]
+            JobFactory(succeeded=True, **DEDUP_JOB_FIELDS, dedup_id="k")
+        results = together(4, lambda number, jobs=jobs: retry(jobs[number]))
+        retried = [result["retried"] for result in results if "retried" in result]
         assert len(retried) == 1
         (winner,) = retried[0]
         rows = table()
@@ -78,18 +81,18 @@ def test_two_jobs_of_one_id_at_once(holder):
         Job.objects.all().delete()
 
 
-@has_row_locks
-def test_a_locked_row_is_passed_over():
-    """Case 178: done for the others, and told for the three."""
+@requires_row_locks
+def test_locked_row_is_skipped():
+    """Locked and deleted jobs are reported, and the remaining job is retried."""
     held, gone, free = (JobFactory(failed=True) for _ in range(3))
-    finished = lost()
+    finished = create_job_with_released_dedup_id()
     before = row(held), row(finished)
     with locked([held, finished]):
-        real = _retry
+        original = _retry
 
         def removed_meanwhile(selection, ids, *more):
             Job.objects.filter(pk=gone.pk).delete()
-            return real(selection, ids, *more)
+            return original(selection, ids, *more)
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(retry_module, "_retry", removed_meanwhile)
@@ -101,20 +104,26 @@ def test_a_locked_row_is_passed_over():
     assert (row(held), row(finished)) == before
 
 
-@has_row_locks
-def test_a_locked_holder_is_not_waited_for():
-    """It holds the id no longer, but another transaction is about to change it."""
-    job, holder = lost(), JobFactory(succeeded=True, **QUEUED, dedup_id="k")
+@requires_row_locks
+def test_retry_does_not_wait_for_locked_holder():
+    """The finished job no longer holds the dedup id, but another transaction has it locked."""
+    job, holder = (
+        create_job_with_released_dedup_id(),
+        JobFactory(succeeded=True, **DEDUP_JOB_FIELDS, dedup_id="k"),
+    )
     before = table()
     with locked([holder]):
         assert retry(job) == {"busy": {job.pk}}
     assert table() == before
 
 
-@has_row_locks
-def test_a_running_holder_is_not_locked():
-    """It is only told about: a slow caller must not hold up its worker."""
-    job, holder = lost(), JobFactory(leased=True, **QUEUED, dedup_id="k")
+@requires_row_locks
+def test_running_holder_is_not_locked():
+    """The conflict is reported without a lock, so a slow caller can't block the worker."""
+    job, holder = (
+        create_job_with_released_dedup_id(),
+        JobFactory(leased=True, **DEDUP_JOB_FIELDS, dedup_id="k"),
+    )
     with transaction.atomic():
         assert retry(job) == {"conflicts": {job.pk: holder.pk}}
         with caller() as other:
@@ -122,28 +131,28 @@ def test_a_running_holder_is_not_locked():
             other.do(Job.objects.select_for_update(nowait=True).get, pk=holder.pk)
 
 
-# --- Beside a dispatch
+# --- Racing with a dispatch
 
 
-def test_one_of_them_gets_the_id():
-    """The first has it; the other is told who that was."""
+def test_either_retry_or_dispatch_gets_dedup_id():
+    """The faster call gets the dedup id, and the slower one reports the winning job."""
     for _ in range(10):
-        job = lost()
-        told, (dispatched, outcome) = run_together([lambda j=job: retry(j), dispatch])
+        job = create_job_with_released_dedup_id()
+        result, (dispatched, outcome) = run_together([lambda j=job: retry(j), dispatch])
         if outcome == "skipped":
-            assert told == {"retried": {job.pk}}
+            assert result == {"retried": {job.pk}}
             assert dispatched == job
         else:
-            assert told == {"conflicts": {job.pk: dispatched.pk}}
+            assert result == {"conflicts": {job.pk: dispatched.pk}}
         held = Job.objects.filter(dedup_id="k").values_list("pk", flat=True)
         assert list(held) == [dispatched.pk]
         Job.objects.all().delete()
 
 
-@has_row_locks
-def test_a_dispatch_that_found_it_finished():
-    """It meant to take the id over, and finds that the job holds it again."""
-    job = JobFactory(failed=True, **QUEUED, dedup_id="k")
+@requires_row_locks
+def test_dispatch_is_skipped_if_holder_is_retried_meanwhile():
+    """The dispatch was about to take over the dedup id, but the retried job holds it again."""
+    job = JobFactory(failed=True, **DEDUP_JOB_FIELDS, dedup_id="k")
     with paused(db, "lock_if_unchanged") as pause, in_thread(dispatch) as other:
         pause.wait()
         assert retry(job) == {"retried": {job.pk}}
@@ -151,9 +160,9 @@ def test_a_dispatch_that_found_it_finished():
         assert other.result() == (job, "skipped")
 
 
-def test_a_dispatch_that_takes_the_id_before_it_is_looked_at():
-    """The job had its id when it was chosen: under the lock it has it no more."""
-    job = JobFactory(failed=True, **QUEUED, dedup_id="k")
+def test_dispatch_takes_dedup_id_before_retry_locks_job():
+    """The job had its dedup id when selected but has lost it by the time it is locked."""
+    job = JobFactory(failed=True, **DEDUP_JOB_FIELDS, dedup_id="k")
     with (
         paused(retry_module, "_retry") as pause,
         in_thread(lambda: retry(job)) as other,
@@ -166,60 +175,60 @@ def test_a_dispatch_that_takes_the_id_before_it_is_looked_at():
     assert row(job)["status"] == "failed"
 
 
-@has_row_locks
-def test_a_dispatch_between_the_look_for_the_holder_and_the_write():
-    """The unique constraint decides, and the next pass finds the winner."""
-    job = lost()
+@requires_row_locks
+def test_dispatch_between_holder_lookup_and_update():
+    """The unique constraint rejects the UPDATE, and the next pass finds the new holder."""
+    job = create_job_with_released_dedup_id()
     with (
         paused(dedup_takeover, "take_over", after=True) as pause,
-        in_thread(lambda: retry(job)) as person,
+        in_thread(lambda: retry(job)) as retrier,
     ):
         pause.wait()
         new, outcome = dispatch()
         assert outcome == "added"
         pause.resume()
-        assert person.result() == {"conflicts": {job.pk: new.pk}}
+        assert retrier.result() == {"conflicts": {job.pk: new.pk}}
     assert row(job)["status"] == "failed"
 
 
-@has_row_locks
+@requires_row_locks
 @pytest.mark.parametrize("end", ["commit", "rollback"])
-def test_a_dispatch_that_has_not_committed_is_waited_for(end):
-    job = lost()
-    with caller() as rival, caller() as person:
+def test_retry_waits_for_uncommitted_dispatch(end):
+    job = create_job_with_released_dedup_id()
+    with caller() as rival, caller() as retrier:
         rival.begin()
         new = rival.do(dispatch).job
-        answer = person.start(retry, job)
-        person.wait_until_blocked()
+        result = retrier.start(retry, job)
+        retrier.wait_until_blocked()
         getattr(rival, end)()
         expected = {
             "commit": {"conflicts": {job.pk: new.pk}},
             "rollback": {"retried": {job.pk}},
         }
-        assert answer.result(DEADLINE) == expected[end]
+        assert result.result(DEADLINE) == expected[end]
 
 
-@has_row_locks
-def test_a_dispatch_that_does_not_commit(monkeypatch):
+@requires_row_locks
+def test_job_is_busy_if_conflicting_dispatch_never_commits(monkeypatch):
     monkeypatch.setattr(dedup_takeover, "RERUN_FOR", 0.2)
-    job, other = lost(), JobFactory(failed=True)
+    job, other = create_job_with_released_dedup_id(), JobFactory(failed=True)
     options = {"innodb_lock_wait_timeout": 1} if connection.vendor == "mysql" else {}
-    with caller() as rival, caller(**options) as person:
+    with caller() as rival, caller(**options) as retrier:
         rival.begin()
         rival.do(dispatch)
         expected = {"retried": {other.pk}, "busy": {job.pk}}
-        assert person.do(retry, job, other) == expected
+        assert retrier.do(retry, job, other) == expected
 
 
-@has_row_locks
-def test_a_holder_that_the_callers_snapshot_hides():
-    job = lost()
+@requires_row_locks
+def test_holder_hidden_by_callers_snapshot():
+    job = create_job_with_released_dedup_id()
     with isolation("repeatable read"), transaction.atomic():
         assert Job.objects.count() == 1
         with caller() as rival:
             rival.do(dispatch)
         assert retry(job) == {"conflicts": {job.pk: None}}
-        # The transaction is usable.
+        # The transaction is still usable.
         JobFactory()
     assert Job.objects.pending().count() == 2
 
@@ -227,31 +236,34 @@ def test_a_holder_that_the_callers_snapshot_hides():
 @pytest.mark.skipif(
     "connection.vendor != 'mysql'", reason="elsewhere a snapshot refuses the write"
 )
-def test_a_holder_that_has_finished_behind_the_callers_snapshot():
-    """What is locked is true: the holder that the snapshot shows as running has ended."""
-    job, holder = lost(), JobFactory(leased=True, **QUEUED, dedup_id="k")
+def test_holder_finished_after_callers_snapshot():
+    """The locking read shows that the holder has finished, although the snapshot doesn't."""
+    job, holder = (
+        create_job_with_released_dedup_id(),
+        JobFactory(leased=True, **DEDUP_JOB_FIELDS, dedup_id="k"),
+    )
     ended = {"status": "succeeded", "finished_at": DatabaseNow()}
     free = {"processing_token": None, "processing_until": None}
     hidden = isolation("repeatable read", finds_hidden=True)
     with hidden, transaction.atomic():
         assert Job.objects.count() == 2
         with caller() as worker:
-            found = Job.objects.filter(pk=holder.pk)
-            worker.do(lambda: found.update(**ended, **free))
+            queryset = Job.objects.filter(pk=holder.pk)
+            worker.do(lambda: queryset.update(**ended, **free))
         assert retry(job) == {"retried": {job.pk}}
     assert row(holder)["released_dedup_id"] == "k"
 
 
-# --- Beside a prune
+# --- Racing with a prune
 
 
-def old(**fields):
+def create_old_job(**fields):
     return JobFactory(failed=True, finished_at=DatabaseNow(-90 * 86400), **fields)
 
 
-def test_a_prune_that_looked_at_it_before():
-    """It comes back to life between the look and the delete."""
-    job, other = old(), old()
+def test_job_retried_during_prune_is_kept():
+    """The job is retried between the prune's SELECT and its DELETE."""
+    job, other = create_old_job(), create_old_job()
     with paused(db, "remove") as pause, in_thread(Job.objects.prune) as pruner:
         pause.wait()
         assert retry(job) == {"retried": {job.pk}}
@@ -261,49 +273,52 @@ def test_a_prune_that_looked_at_it_before():
     assert row(other) is None
 
 
-def test_a_prune_that_removes_it_before():
-    job = old(dedup_id="k")
+def test_job_pruned_during_retry_is_reported_gone():
+    job = create_old_job(dedup_id="k")
     with (
         paused(retry_module, "_retry") as pause,
-        in_thread(lambda: retry(job)) as person,
+        in_thread(lambda: retry(job)) as retrier,
     ):
         pause.wait()
         assert Job.objects.prune() == {"failed": 1}
         pause.resume()
-        assert person.result() == {"gone": {job.pk}}
+        assert retrier.result() == {"gone": {job.pk}}
 
 
-@has_row_locks
-def test_a_prune_of_the_holder():
-    """The holder's row goes while the id is being taken from it."""
-    job, holder = lost(), old(**QUEUED, dedup_id="k")
-    with paused(dedup, "holds") as pause, in_thread(lambda: retry(job)) as person:
+@requires_row_locks
+def test_holder_pruned_during_retry():
+    """The holder's row is deleted while the retry is taking over its dedup id."""
+    job, holder = (
+        create_job_with_released_dedup_id(),
+        create_old_job(**DEDUP_JOB_FIELDS, dedup_id="k"),
+    )
+    with paused(dedup, "holds") as pause, in_thread(lambda: retry(job)) as retrier:
         pause.wait()
         assert Job.objects.prune() == {"failed": 1}
         pause.resume()
-        assert person.result() == {"busy": {job.pk}}
+        assert retrier.result() == {"busy": {job.pk}}
     assert row(holder) is None
     assert retry(job) == {"retried": {job.pk}}
 
 
-# --- Trouble
+# --- Transient errors
 
 
 @pytest.mark.parametrize("match", ["UPDATE", "dedup_id"])
-def test_passing_trouble_runs_again(match):
-    jobs = lost(), JobFactory(failed=True, dedup_id="b")
+def test_transient_error_is_retried(match):
+    jobs = create_job_with_released_dedup_id(), JobFactory(failed=True, dedup_id="b")
     for nth in range(2):
         with failing(deadlock, match=match) as refused:
-            answer = retry(jobs[nth])
+            result = retry(jobs[nth])
         assert refused
-        assert answer == {"retried": {jobs[nth].pk}}
+        assert result == {"retried": {jobs[nth].pk}}
 
 
-def test_a_wait_that_ends_is_told(monkeypatch):
+def test_lock_wait_timeout_is_reported_as_busy(monkeypatch):
     monkeypatch.setattr(dedup_takeover, "RERUN_FOR", 0.0)
     if connection.vendor == "sqlite":
         pytest.skip("no lock waits")
-    job = lost()
+    job = create_job_with_released_dedup_id()
     taking = f"SET {connection.ops.quote_name('dedup_id')}"
     with failing(lock_wait, match=taking, times=99) as refused:
         assert retry(job) == {"busy": {job.pk}}

@@ -1,4 +1,4 @@
-"""Run now beside claims and other people's locks."""
+"""Tests for run_now() racing with claims and row locks."""
 
 import pytest
 from django.conf import settings
@@ -11,31 +11,31 @@ from tests.support.job_rows import claim, locked, row
 
 
 def run_now(*jobs):
-    done = Job.objects.filter(pk__in=[job.pk for job in jobs]).run_now()
-    return {kind: ids for kind, ids in done._asdict().items() if ids}
+    result = Job.objects.filter(pk__in=[job.pk for job in jobs]).run_now()
+    return {kind: ids for kind, ids in result._asdict().items() if ids}
 
 
 @pytest.mark.skipif(settings.DATABASE == "sqlite", reason="one lock for the whole file")
-def test_178_a_locked_row_holds_up_no_other_row():
-    """Nor is its lock waited for."""
+def test_locked_row_does_not_block_other_rows():
+    """run_now() reports a locked row as busy instead of waiting for it."""
     held, *others = JobFactory.create_batch(3, scheduled=True)
     with locked([held]):
-        told = run_now(held, *others)
-    assert told == {"busy": {held.pk}, "made_due": {job.pk for job in others}}
+        result = run_now(held, *others)
+    assert result == {"busy": {held.pk}, "made_due": {job.pk for job in others}}
     assert row(held)["run_at"] == held.run_at
 
 
-def test_a_job_that_is_claimed_between_the_looks():
-    """Made due by another caller and claimed: its run is left alone."""
+def test_job_claimed_after_selection_is_unchanged():
+    """A job that another caller made due and a worker claimed meanwhile isn't changed."""
     job = JobFactory(scheduled=True)
     with (
         paused(retry, "_run_now") as pause,
-        in_thread(lambda: run_now(job)) as one,
+        in_thread(lambda: run_now(job)) as thread,
     ):
         pause.wait()
         run_now(job)
         assert len(claim()) == 1
         before = row(job)
         pause.resume()
-        assert one.result() == {"not_waiting": {job.pk}}
+        assert thread.result() == {"not_waiting": {job.pk}}
     assert row(job) == before

@@ -1,4 +1,4 @@
-"""Callers that put and remove schedules, beside each other and beside workers."""
+"""Tests for putting and removing schedules, racing with other callers and workers."""
 
 import pytest
 from django.db import OperationalError, connection
@@ -15,40 +15,42 @@ from tests.support.scheduling import HALF, STEP, a_schedule, nth, put
 HAS_ROW_LOCKS = connection.vendor != "sqlite"
 
 
-def batch(*schedules):
+def fire_batch(*schedules):
     rows, jobs = QuerySet(Schedule, using="default"), QuerySet(Job, using="default")
-    return firing.make_batch(rows, jobs, [one.pk for one in schedules])
+    return firing.make_batch(rows, jobs, [schedule.pk for schedule in schedules])
 
 
-def start_waiting(who, function, *args, **options):
-    """Start a call, and return its Future once it waits for a lock."""
-    future = who.start(function, *args, **options)
-    who.wait_until_blocked() if HAS_ROW_LOCKS else who.wait_until_sent("BEGIN")
+def start_blocked_call(session, function, *args, **options):
+    """Start a call and return its Future once the call is waiting for a lock."""
+    future = session.start(function, *args, **options)
+    session.wait_until_blocked() if HAS_ROW_LOCKS else session.wait_until_sent("BEGIN")
     return future
 
 
 @pytest.mark.parametrize("end", ["commit", "rollback"])
-def test_callers_that_create_one_name_share_a_row(end):
+def test_concurrent_puts_of_same_name_share_one_row(end):
     with caller() as second, caller() as third, caller() as first:
         first.begin()
         first.do(put)
-        later = [start_waiting(who, put, args=[3, 4]) for who in (second, third)]
+        later = [
+            start_blocked_call(session, put, args=[3, 4]) for session in (second, third)
+        ]
         getattr(first, end)()
         assert {one.result(DEADLINE) for one in later} == {Schedule.objects.get()}
     assert Schedule.objects.get().args == [3, 4]
 
 
-def test_a_put_that_waits_for_a_remove_creates_it_anew():
+def test_put_waiting_for_remove_recreates_schedule():
     put()
     with caller() as putter, caller() as remover:
         remover.begin()
         remover.do(Schedule.objects.remove, "s")
-        waiting = start_waiting(putter, put)
+        waiting = start_blocked_call(putter, put)
         remover.commit()
         assert waiting.result(DEADLINE) == Schedule.objects.get()
 
 
-def test_a_put_whose_snapshot_hides_the_row_changes_it_or_raises():
+def test_put_with_stale_snapshot_updates_row_or_raises():
     with caller(isolation="REPEATABLE READ" if HAS_ROW_LOCKS else "DEFERRED") as late:
         late.begin()
         late.do(Schedule.objects.count)
@@ -56,7 +58,8 @@ def test_a_put_whose_snapshot_hides_the_row_changes_it_or_raises():
         try:
             late.do(put, args=[3, 4])
         except OperationalError:
-            assert connection.display_name != "MySQL"  # whose locking reads see it
+            # MySQL's locking reads see the row.
+            assert connection.display_name != "MySQL"
             late.rollback()
             late.do(put, args=[3, 4])
         else:
@@ -64,16 +67,16 @@ def test_a_put_whose_snapshot_hides_the_row_changes_it_or_raises():
     assert Schedule.objects.get().args == [3, 4]
 
 
-def test_a_put_waits_for_a_tick_and_does_not_bring_it_back():
+def test_put_waits_for_tick_and_does_not_repeat_it():
     due = a_schedule(ago=STEP + HALF)
     with (
         caller() as worker,
         caller() as putter,
         paused(dispatch, "dispatch_many") as pause,
     ):
-        ticking = worker.start(batch, due)
+        ticking = worker.start(fire_batch, due)
         pause.wait()
-        waiting = start_waiting(putter, put, args=[3, 4])
+        waiting = start_blocked_call(putter, put, args=[3, 4])
         pause.resume()
         ticking.result(DEADLINE), waiting.result(DEADLINE)
     stored = Schedule.objects.get()
@@ -81,12 +84,12 @@ def test_a_put_waits_for_a_tick_and_does_not_bring_it_back():
     assert Job.objects.get().args == [1, 2]
 
 
-def test_batches_that_overlap_make_one_job_of_each_tick():
+def test_overlapping_batches_create_one_job_per_tick():
     a, b, c = (a_schedule(name=name, ago=STEP + HALF) for name in "abc")
     with caller() as one, caller() as other, paused(dispatch, "dispatch_many") as pause:
-        first = one.start(batch, a, b)
+        first = one.start(fire_batch, a, b)
         pause.wait()
-        second = other.start(batch, b, c)
+        second = other.start(fire_batch, b, c)
         second.result(DEADLINE) if HAS_ROW_LOCKS else other.wait_until_sent("BEGIN")
         pause.resume()
         assert list(first.result(DEADLINE).done) == [a.pk, b.pk]
@@ -95,21 +98,21 @@ def test_batches_that_overlap_make_one_job_of_each_tick():
 
 
 @pytest.mark.skipif(not HAS_ROW_LOCKS, reason="one lock for the whole file")
-def test_a_locked_job_does_not_hold_up_the_other_schedules_of_a_batch():
+def test_locked_job_does_not_block_other_schedules_in_batch():
     held, free = (a_schedule(name=name, ago=STEP + HALF) for name in "ab")
     [(job, _)] = Schedule.objects.filter(pk=held.pk).run_now()
     with locked([job]):
-        result = batch(held, free)
+        result = fire_batch(held, free)
     assert result.left == [held.pk]
     assert len(result.done[free.pk].jobs) == 1
 
 
-def test_a_put_leaves_a_row_alone_that_is_renamed_while_it_waits():
+def test_put_leaves_concurrently_renamed_schedule_unchanged():
     old = put()
     with caller() as putter, caller() as renamer:
         renamer.begin()
         renamer.do(Schedule.objects.filter(pk=old.pk).update, name="renamed")
-        waiting = start_waiting(putter, put, args=[3, 4])
+        waiting = start_blocked_call(putter, put, args=[3, 4])
         renamer.commit()
         assert waiting.result(DEADLINE).pk != old.pk
     assert dict(Schedule.objects.values_list("name", "args")) == {

@@ -1,4 +1,4 @@
-"""An action leaves a job alone that stopped matching its filter after the queryset was read."""
+"""Tests that actions skip jobs that stop matching the queryset after it was read."""
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -15,37 +15,39 @@ from tests.support.job_rows import claim, expire, locked, row
 from tests.tasks import add
 
 
-def racing(action, rival):
+def run_with_rival(action, rival):
     """Call `rival()` once `action()` has read its queryset; return the action's result."""
     with paused(Selection, "__init__", after=True) as pause, in_thread(action) as other:
         pause.wait()
         rival()
         before = row(Job.objects.get())
         pause.resume()
-        done = other.result()
+        result = other.result()
     assert row(before["id"]) == before
-    return done
+    return result
 
 
-def move():
+def move_to_mail_queue():
     Job.objects.all().change(queue="mail")
 
 
 @pytest.mark.parametrize("limit", [None, 10])
-@pytest.mark.parametrize("rival", [move, claim])
-def test_cancel(rival, limit):
+@pytest.mark.parametrize("rival", [move_to_mail_queue, claim])
+def test_cancel_skips_job_no_longer_matching(rival, limit):
     job = JobFactory()
     selected = Job.objects.pending().filter(queue="default")[:limit]
-    assert racing(selected.cancel, rival).busy == {job.pk}
+    assert run_with_rival(selected.cancel, rival).busy == {job.pk}
 
 
-def test_change():
+def test_change_skips_job_no_longer_matching():
     job = JobFactory()
     selected = Job.objects.filter(queue="default")
-    assert racing(lambda: selected.change(priority=5), move).busy == {job.pk}
+    assert run_with_rival(
+        lambda: selected.change(priority=5), move_to_mail_queue
+    ).busy == {job.pk}
 
 
-def test_force_release():
+def test_force_release_skips_job_no_longer_matching():
     job = JobFactory(leased=True, worker="hung")
 
     def claim_again():
@@ -53,11 +55,11 @@ def test_force_release():
         claim()
 
     selected = Job.objects.filter(worker="hung")
-    assert racing(selected.force_release, claim_again).busy == {job.pk}
+    assert run_with_rival(selected.force_release, claim_again).busy == {job.pk}
 
 
 @pytest.mark.parametrize("released_dedup_id", [None, "k"])
-def test_retry(released_dedup_id):
+def test_retry_skips_job_no_longer_matching(released_dedup_id):
     job = JobFactory(failed=True, released_dedup_id=released_dedup_id)
 
     def succeed():
@@ -65,22 +67,26 @@ def test_retry(released_dedup_id):
         Job.objects.settle([(*claim(), Succeeded("7"))])
         Job.objects.update(dedup_id=None, released_dedup_id=released_dedup_id)
 
-    assert racing(Job.objects.filter(status="failed").retry, succeed).busy == {job.pk}
-
-
-def test_run_now():
-    job, _ = add.using(delay=600).dispatch(1, 2)
-    assert racing(Job.objects.filter(queue="default").run_now, move).busy == {job.pk}
-
-
-def test_remove():
-    job = JobFactory(failed=True)
-    assert racing(Job.objects.filter(status="failed").remove, job.retry).busy == {
+    assert run_with_rival(Job.objects.filter(status="failed").retry, succeed).busy == {
         job.pk
     }
 
 
-def test_the_command_keeps_its_filters(monkeypatch):
+def test_run_now_skips_job_no_longer_matching():
+    job, _ = add.using(delay=600).dispatch(1, 2)
+    assert run_with_rival(
+        Job.objects.filter(queue="default").run_now, move_to_mail_queue
+    ).busy == {job.pk}
+
+
+def test_remove_skips_job_no_longer_matching():
+    job = JobFactory(failed=True)
+    assert run_with_rival(
+        Job.objects.filter(status="failed").remove, job.retry
+    ).busy == {job.pk}
+
+
+def test_jobs_command_rechecks_filters_after_prompt(monkeypatch):
     job = JobFactory(failed=True)
     monkeypatch.setattr("sys.stdin.isatty", lambda: True)
     monkeypatch.setattr("builtins.input", lambda question: job.retry() or "y")
@@ -89,31 +95,31 @@ def test_the_command_keeps_its_filters(monkeypatch):
     assert row(job)["status"] == "pending"
 
 
-def test_a_job_that_changed_and_still_matches_is_selected():
+def test_changed_job_that_still_matches_is_selected():
     job = JobFactory()
     with (
         paused(Selection, "__init__", after=True) as pause,
         in_thread(Job.objects.pending().cancel) as other,
     ):
         pause.wait()
-        move()
+        move_to_mail_queue()
         pause.resume()
         assert other.result().cancelled == {job.pk}
 
 
-def test_a_filter_that_depends_on_jobs_of_an_earlier_batch(monkeypatch):
+def test_filter_depending_on_jobs_of_earlier_batch(monkeypatch):
     monkeypatch.setattr(batching, "ROWS", 1)
     jobs = [JobFactory(group="g", priority=priority) for priority in (5, 0)]
     urgent = Job.objects.pending().filter(priority=5).values("group")
-    done = Job.objects.filter(group__in=urgent).cancel()
-    assert done.cancelled == {job.pk for job in jobs}
+    result = Job.objects.filter(group__in=urgent).cancel()
+    assert result.cancelled == {job.pk for job in jobs}
 
 
 @pytest.mark.skipif(
     connection.vendor != "mysql", reason="InnoDB locks past its snapshot"
 )
 @pytest.mark.parametrize("still_matches", [False, True])
-def test_a_change_that_the_callers_snapshot_hides(still_matches):
+def test_change_hidden_by_callers_snapshot(still_matches):
     job = JobFactory(failed=True)
     session = (
         {"innodb_snapshot_isolation": "OFF"} if connection.mysql_is_mariadb else {}
@@ -131,20 +137,20 @@ def test_a_change_that_the_callers_snapshot_hides(still_matches):
 
 
 @pytest.mark.skipif(connection.vendor != "postgresql", reason="DISTINCT ON")
-def test_the_ordering_decides_which_distinct_jobs_are_selected():
+def test_ordering_determines_distinct_on_selection():
     *_, last = JobFactory.create_batch(3)
     newest = Job.objects.order_by("task", "-pk").distinct("task")
     assert newest.cancel().cancelled == {last.pk}
 
 
-def test_a_job_that_the_action_cancels_as_expired_stays_selected():
+def test_job_cancelled_as_expired_by_action_stays_selected():
     job = JobFactory()
     expire(job)
     assert Job.objects.pending().retry().retried == {job.pk}
 
 
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="no row locks")
-def test_an_expired_job_that_is_locked_is_busy():
+def test_locked_expired_job_is_busy():
     job = JobFactory()
     expire(job)
     with locked([job]):

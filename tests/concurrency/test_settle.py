@@ -1,6 +1,6 @@
-"""Outcomes beside a recovery, a release, a second settle and other people's locks.
+"""Tests for settle() racing with recoveries, releases, other settles and row locks.
 
-Each asserts who won, that the loser was told, and the row afterwards.
+Each test checks which call won, that the loser was informed, and the resulting row.
 """
 
 import threading
@@ -26,7 +26,7 @@ from tests.support.job_rows import (
 )
 from tests.tasks import add
 
-has_row_locks = pytest.mark.skipif(
+requires_row_locks = pytest.mark.skipif(
     "not connection.features.has_select_for_update",
     reason="one lock for the whole file",
 )
@@ -38,8 +38,8 @@ def settle(job, outcome=None):
     return settled
 
 
-def held(**options):
-    """A job that this worker holds."""
+def create_claimed_job(**options):
+    """Create a job and claim it."""
     JobFactory(**options)
     [job] = claim()
     return job
@@ -50,8 +50,8 @@ def end_lease(job, seconds=-1):
 
 
 def test_recovery_before_settle():
-    """The late worker is told who has the job now, and the new run's outcome stands."""
-    late = held()
+    """The late worker learns who holds the job now, and the new run's outcome is kept."""
+    late = create_claimed_job()
     end_lease(late)
     with in_thread(claim) as other:
         [again] = other.result()
@@ -64,8 +64,8 @@ def test_recovery_before_settle():
 
 
 def test_settle_before_recovery():
-    """The outcome is in, and the next claim finds nothing."""
-    job = held()
+    """Once the outcome is stored, the next claim finds nothing to recover."""
+    job = create_claimed_job()
     assert settle(job) == SettleResult(Verdict.WRITTEN)
     end = row(job)["finished_at"]
     with in_thread(claim) as other:
@@ -73,27 +73,29 @@ def test_settle_before_recovery():
     assert row(job)["finished_at"] == end
 
 
-@has_row_locks
-def test_lease_ends_while_the_outcome_is_on_its_way(settings):
-    """The row was locked in time but the update comes too late: refused, and then recovered.
+@requires_row_locks
+def test_lease_expires_during_settle(settings):
+    """If the lease expires between the lock and the UPDATE, the outcome is refused.
 
-    Fails with an update that does not look at the lease again.
+    The job is then recovered. Fails if the UPDATE doesn't check the lease again.
     """
     settings.LEASEQUEUE = {"LEASE": 300, "SAFETY_BUFFER": 0}
     late = Failed({"message": "late"})
-    job, settled = outrun_by_its_lease(held, lambda job: settle(job, late))
+    job, settled = outrun_by_its_lease(
+        create_claimed_job, lambda job: settle(job, late)
+    )
     assert settled.verdict is Verdict.LOST
     assert "lease expired" in settled.why
     [again] = claim()
     assert (again.id, again.recoveries) == (job.id, 1)
 
 
-def test_settle_and_recovery_at_the_lease_end(settings):
-    """At the very moment when the lease ends, exactly one of the two gets the job."""
+def test_settle_races_with_recovery_at_lease_expiry(settings):
+    """At the moment the lease expires, either the settle or the recovery succeeds."""
     settings.LEASEQUEUE = {"LEASE": 300, "SAFETY_BUFFER": 0}
     seen = set()
     for turn in range(ROUNDS):
-        job = held()
+        job = create_claimed_job()
         end_lease(job, 0.001 * turn)
         settled, again = run_together([lambda job=job: settle_through(job), claim])
         after = row(job)
@@ -109,13 +111,13 @@ def test_settle_and_recovery_at_the_lease_end(settings):
             assert (after["attempts"], after["result"]) == (0, None)
         seen.add(settled.verdict)
         Job.objects.all().delete()
-    assert seen  # which of the two comes first is the machine's choice
+    assert seen  # Which call wins depends on timing.
 
 
-def test_settle_and_release_at_once():
-    """Its supervisor gives the job back while its outcome comes: one of the two counts."""
+def test_concurrent_settle_and_release():
+    """If the supervisor releases a job while it is being settled, only one takes effect."""
     for _ in range(ROUNDS):
-        job = held()
+        job = create_claimed_job()
         settled, released = run_together(
             [
                 lambda job=job: settle_through(job),
@@ -133,12 +135,12 @@ def test_settle_and_release_at_once():
         Job.objects.all().delete()
 
 
-def test_one_outcome_twice_at_once():
-    """A settle that is tried again while the first still runs: both succeed, written once.
+def test_concurrent_duplicate_settles_write_once():
+    """Concurrent retries of the same settle all succeed, and the outcome is written once.
 
-    Fails without last_token, by which the second knows its own write.
+    Fails without last_token, by which a retry recognizes its own earlier write.
     """
-    job = held()
+    job = create_claimed_job()
 
     assert (
         together(4, lambda number: settle_through(job))
@@ -148,9 +150,9 @@ def test_one_outcome_twice_at_once():
     assert (after["status"], after["attempts"]) == (Status.SUCCEEDED, 1)
 
 
-def test_different_outcomes_at_once():
-    """Two runs of one job, of which one has lost its lease: one outcome is recorded."""
-    late = held()
+def test_concurrent_settles_of_stale_and_current_run():
+    """Of two runs of one job, only the run that still has the lease records its outcome."""
+    late = create_claimed_job()
     end_lease(late)
     [again] = claim()
     verdicts = run_together(
@@ -164,68 +166,72 @@ def test_different_outcomes_at_once():
     assert (after["status"], after["result"], after["attempts"]) == ("succeeded", 1, 1)
 
 
-@has_row_locks
-def test_busy_is_not_lost():
-    """A row that another transaction keeps locked is told as busy, and holds up none of the others.
+@requires_row_locks
+def test_locked_row_is_busy_not_lost():
+    """A locked row is reported as busy and doesn't block the other outcomes.
 
-    Fails, by the deadline, without SKIP LOCKED.
+    Times out without SKIP LOCKED.
     """
     JobFactory.create_batch(3)
     first, busy, last = claim()
-    with locked([busy]) as let_go:
-        found = Job.objects.settle([(job, Succeeded()) for job in (first, busy, last)])
-        assert [settled.verdict for settled in found] == [
+    with locked([busy]) as unlock:
+        results = Job.objects.settle(
+            [(job, Succeeded()) for job in (first, busy, last)]
+        )
+        assert [settled.verdict for settled in results] == [
             *(Verdict.WRITTEN, Verdict.BUSY, Verdict.WRITTEN),
         ]
         assert row(busy)["status"] == Status.RUNNING
-        let_go()
+        unlock()
         assert settle(busy) == SettleResult(Verdict.WRITTEN)
     assert set(Job.objects.values_list("status", flat=True)) == {Status.SUCCEEDED}
 
 
-@has_row_locks
-def test_locked_and_past_is_lost():
-    """Once the lease is past, waiting for the lock would be for nothing: lost at once."""
-    job = held()
+@requires_row_locks
+def test_locked_expired_lease_is_lost():
+    """An expired lease is reported as lost immediately, as waiting for the lock is futile."""
+    job = create_claimed_job()
     end_lease(job)
     with locked([job]):
         assert settle(job).verdict is Verdict.LOST
 
 
-@has_row_locks
-def test_a_slow_caller_does_not_hold_up_the_worker():
-    """Its open transaction has dispatched the running job's id; the outcome goes in at once.
+@requires_row_locks
+def test_slow_caller_does_not_block_settle():
+    """An open transaction that dispatched a duplicate doesn't delay the job's outcome.
 
-    Fails, with BUSY, if a dispatch locks a running owner that it only skips.
+    Fails with BUSY if a skipped dispatch locks the running holder.
     """
     holder = Job.objects.dispatch(add, [1, 2], dedup="k").job
     [job] = claim()
     with transaction.atomic():
-        answer = Job.objects.dispatch(add, [1, 2], dedup="k")
-        assert answer.job.id == holder.id
+        result = Job.objects.dispatch(add, [1, 2], dedup="k")
+        assert result.job.id == holder.id
         with in_thread(lambda: settle(job)) as worker:
             assert worker.result() == SettleResult(Verdict.WRITTEN)
     assert row(holder)["status"] == Status.SUCCEEDED
 
 
-@has_row_locks
-def test_an_insert_of_the_same_id_does_not_hold_up_the_worker():
-    """Nor does one that waits to commit a new job of an id near by: settle writes no index
-    that a duplicate check could have locked."""
-    for word in ("a", "c", "e"):
-        Job.objects.dispatch(add, [1, 2], dedup=word)
+@requires_row_locks
+def test_uncommitted_dedup_inserts_do_not_block_settle():
+    """Uncommitted dispatches of the same or adjacent dedup ids don't block a settle.
+
+    settle() writes to no index that a duplicate check could have locked.
+    """
+    for dedup_id in ("a", "c", "e"):
+        Job.objects.dispatch(add, [1, 2], dedup=dedup_id)
     jobs = claim()
     with transaction.atomic():
-        for word in ("b", "d", "f", "a", "e"):
-            Job.objects.dispatch(add, [1, 2], dedup=word)
+        for dedup_id in ("b", "d", "f", "a", "e"):
+            Job.objects.dispatch(add, [1, 2], dedup=dedup_id)
         with in_thread(
             lambda: Job.objects.settle([(job, Succeeded()) for job in jobs])
         ) as worker:
             assert worker.result() == [SettleResult(Verdict.WRITTEN)] * 3
 
 
-def test_004_work_is_done_once_whatever_the_last_write_meets():
-    """Two workers; the closing write meets locks and rivals, and the counter says one run each."""
+def test_each_job_runs_once_despite_contention_on_settle():
+    """With two workers whose settles contend for locks, each job still runs once."""
     runs = []
     guard = threading.Lock()
 
@@ -242,13 +248,13 @@ def test_004_work_is_done_once_whatever_the_last_write_meets():
     assert set(Job.objects.values_list("status", "attempts")) == {("succeeded", 1)}
 
 
-def test_another_token_never_writes():
-    """However the token was come by: without a claim behind it, nothing is written.
+def test_settle_with_wrong_token_writes_nothing():
+    """A token that doesn't belong to the job's claim can't write an outcome.
 
-    Fails with a guard on the id alone.
+    Fails if the UPDATE filters only on the id.
     """
-    job = held()
-    stranger = held()
+    job = create_claimed_job()
+    stranger = create_claimed_job()
     before = row(job)
     stranger.id, stranger.token = job.id, uuid.uuid4()
     assert settle(stranger).verdict is Verdict.LOST

@@ -1,4 +1,4 @@
-"""SQLite alone: one write lock for the file, which is asked for before anything is read."""
+"""Tests for SQLite's single write lock, which transactions must take before reading."""
 
 import json
 import sqlite3
@@ -30,7 +30,7 @@ JOBS = 150
 
 @pytest.fixture(scope="module")
 def claimers():
-    """Processes that wait for a file to claim from."""
+    """Start subprocesses that wait for the path of a database file to claim jobs from."""
     with ExitStack() as stack:
         yield [
             stack.enter_context(
@@ -54,24 +54,27 @@ def claimers():
         ]
 
 
-def tell(process, line):
+def send_line(process, line):
     process.stdin.write(f"{line}\n")
     process.stdin.flush()
 
 
-def heard(process, word):
+def expect_line(process, expected_line):
     line = process.stdout.readline()
-    if line != f"{word}\n":
+    if line != f"{expected_line}\n":
         process.kill()
-        raise AssertionError(f"{line!r} instead of {word!r}: {process.stderr.read()}")
+        raise AssertionError(
+            f"{line!r} instead of {expected_line!r}: {process.stderr.read()}"
+        )
 
 
 @pytest.mark.parametrize("mode", [None, "IMMEDIATE"])
 @pytest.mark.parametrize("journal", ["wal", "delete"])
-def test_008_processes_take_each_job_once(claimers, journal, mode, tmp_path):
-    """Several processes, with a pause between look and mark, with SQLite's own defaults too.
+def test_processes_claim_each_job_once(claimers, journal, mode, tmp_path):
+    """Several processes claim each job once, even with SQLite's default settings.
 
-    Fails with candidates that are read first and then marked by their id alone.
+    Each process pauses between reading and updating. Fails if candidates are read first
+    and then updated by id alone.
     """
     file, out = tmp_path / "jobs.sqlite3", tmp_path / "claimed"
     Job.objects.dispatch_many(add.spec(number, 0) for number in range(JOBS))
@@ -80,15 +83,17 @@ def test_008_processes_take_each_job_once(claimers, journal, mode, tmp_path):
     with closing(sqlite3.connect(file)) as copy:
         copy.execute(f"PRAGMA journal_mode={journal}")
     for process in claimers:
-        tell(process, json.dumps({"file": str(file), "mode": mode, "out": str(out)}))
-    # None goes on before all have claimed some.
-    for word in ("ready", "begun"):
+        send_line(
+            process, json.dumps({"file": str(file), "mode": mode, "out": str(out)})
+        )
+    # Each process waits until all of them have claimed some jobs.
+    for expected_line in ("ready", "begun"):
         for process in claimers:
-            heard(process, word)
+            expect_line(process, expected_line)
         for process in claimers:
-            tell(process, "go")
+            send_line(process, "go")
     for process in claimers:
-        heard(process, "done")
+        expect_line(process, "done")
     expected = {str(pk) for pk in Job.objects.values_list("id", flat=True)}
     claimed = out.read_text().split()
     assert len(claimed) == len(expected) == JOBS
@@ -102,13 +107,13 @@ def test_008_processes_take_each_job_once(claimers, journal, mode, tmp_path):
         assert workers.fetchone()[0] == PROCESSES
 
 
-def test_011_own_transactions_take_the_lock_first(monkeypatch):
-    """Beside a busy writer every verb waits for the lock: none is refused and run again.
+def test_own_transactions_take_write_lock_first(monkeypatch):
+    """Next to a busy writer, every operation waits for the lock and none needs a retry.
 
-    Fails with a transaction that reads before it writes.
+    Fails if a transaction reads before it writes.
     """
-    refused = []
-    monkeypatch.setattr(errors, "time", SimpleNamespace(sleep=refused.append))
+    retry_sleeps = []
+    monkeypatch.setattr(errors, "time", SimpleNamespace(sleep=retry_sleeps.append))
     stop = threading.Event()
 
     def write():
@@ -120,7 +125,7 @@ def test_011_own_transactions_take_the_lock_first(monkeypatch):
             stop.set()
 
     def work():
-        # As Django's do by default: without the lock.
+        # Use Django's default mode, in which transactions start without the write lock.
         with connected_with(transaction_mode=None):
             while not stop.is_set():
                 Job.objects.dispatch(add, [1, 2])
@@ -139,4 +144,4 @@ def test_011_own_transactions_take_the_lock_first(monkeypatch):
                 Job.objects.filter(dedup_id="j").cancel()
 
     run_together([write, work, work])
-    assert refused == []
+    assert retry_sleeps == []

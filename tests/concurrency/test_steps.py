@@ -1,4 +1,4 @@
-"""Steps that are recorded while another worker takes the job."""
+"""Tests for recording steps while another worker takes over the job."""
 
 import threading
 import uuid
@@ -12,17 +12,17 @@ from tests.support.factories import JobFactory
 from tests.support.helpers import Background, run_together
 from tests.support.job_rows import claim
 
-# Seconds in which another's write comes through if nothing keeps it from that.
-SOON = 0.5
+# The time within which another session's write completes unless it is blocked.
+UNBLOCKED_WRITE_SECONDS = 0.5
 
 
-def names(job):
+def step_names(job):
     return set(Step.objects.filter(job_id=job.id).values_list("name", flat=True))
 
 
 @pytest.mark.parametrize("first", [True, False])
-def test_nothing_is_recorded_once_another_has_the_job(first):
-    """What the next holder reads right after its claim is all there is of the one before."""
+def test_no_step_is_recorded_after_takeover(first):
+    """Right after its claim, the new worker sees every step of the previous run."""
     if not connection.features.has_select_for_update:
         pytest.skip("a writer is alone")
     JobFactory(claims=1, recoveries=1, suspect=1)
@@ -30,24 +30,24 @@ def test_nothing_is_recorded_once_another_has_the_job(first):
     taken, seen = threading.Event(), []
 
     def take():
-        mine = Job.objects.filter(pk=job.id)
-        mine.update(processing_token=uuid.uuid4(), claims=F("claims") + 1)
-        seen.append(names(job))
+        queryset = Job.objects.filter(pk=job.id)
+        queryset.update(processing_token=uuid.uuid4(), claims=F("claims") + 1)
+        seen.append(step_names(job))
         taken.set()
 
     taking = Background(take)
     with transaction.atomic():
         assert Job.objects.record_step(job, "a", "1", 0.1, first=first)
         taking.thread.start()
-        # It waits for the row, so that it can't read before the step is there.
-        is_taken = taken.wait(SOON)
+        # The takeover waits for the row lock, so it can't read before the step is committed.
+        is_taken = taken.wait(UNBLOCKED_WRITE_SECONDS)
     taking.result()
     assert not is_taken
-    assert seen == [names(job)] == [{"a"}]
+    assert seen == [step_names(job)] == [{"a"}]
 
 
-def test_workers_record_beside_each_other():
-    """Each of its own job, with no row of another job locked."""
+def test_workers_record_steps_concurrently():
+    """Recording a step locks no other job's row."""
     JobFactory.create_batch(4)
     jobs = claim()
 
@@ -56,4 +56,4 @@ def test_workers_record_beside_each_other():
             assert Job.objects.record_step(job, f"s{number}", "1", 0.1, first=True)
 
     run_together([lambda job=job: record(job) for job in jobs])
-    assert [len(names(job)) for job in jobs] == [25] * 4
+    assert [len(step_names(job)) for job in jobs] == [25] * 4

@@ -1,4 +1,4 @@
-"""Many worker processes on one table: each job is run exactly once, by all of them."""
+"""Tests that many worker processes share the jobs and run each one exactly once."""
 
 import os
 import re
@@ -17,62 +17,65 @@ from tests.support.helpers import DEADLINE, eventually, run_together
 from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, gate, statuses, with_worker_tasks
 
-# How many jobs eight processes share where rows can be locked.
-JOBS = int(os.environ.get("LEASEQUEUE_TEST_JOBS", "2000"))
+# The number of jobs in the eight-process test, which needs row locks.
+JOB_COUNT = int(os.environ.get("LEASEQUEUE_TEST_JOBS", "2000"))
 
 
 @pytest.fixture(autouse=True)
-def known():
+def registered_worker_tasks():
     with with_worker_tasks():
         yield
 
 
-def holders():
-    """Return how many jobs each worker holds at this instant."""
+def running_jobs_by_worker():
+    """Return the number of running jobs per worker."""
     return Counter(Job.objects.running().values_list("worker", flat=True))
 
 
 def run_all(worker_process, tmp_path, jobs, processes, threads):
-    """Drain so many jobs behind a gate; return the runs and what held jobs at the gate."""
-    with gate(tmp_path) as shut:
-        specs = [worker_tasks.pass_gate.spec(shut.path, n) for n in range(jobs)]
+    """Drain `jobs` jobs that block on a gate until every process holds some.
+
+    Return the recorded runs and the number of jobs that each worker held at the gate.
+    """
+    with gate(tmp_path) as closed_gate:
+        specs = [worker_tasks.pass_gate.spec(closed_gate.path, n) for n in range(jobs)]
         Job.objects.dispatch_many(specs)
         process = worker_process(
             "--drain",
             f"--processes={processes}",
             f"--threads={threads}",
             "--verbosity=0",
-            "--skip-checks",  # what they say of the test project is not the point
+            "--skip-checks",  # The test project's warnings don't matter here.
             settings=SETTINGS,
         )
 
         def all_hold():
-            held = holders()
+            held = running_jobs_by_worker()
             assert process.is_running, process.output
             assert len(held) == processes, held
             return held
 
-        # On a busy machine many interpreters take minutes to start.
+        # On a busy machine, starting many interpreters can take minutes.
         held = eventually(all_hold, 4 * DEADLINE)
-        assert shut.runs() == []
-        shut.open()
+        assert closed_gate.runs() == []
+        closed_gate.open()
         code = process.wait(6 * DEADLINE)
         assert code == 0, process.output
-        # Nothing but a drain's own lines: no error, no warning.
-        said = process.output.splitlines()
-        assert said[0] == f"Draining: {jobs} jobs are due."
-        # A child that a busy machine holds up may give back what it claimed ahead.
+        # The output has only the drain's progress lines, with no errors or warnings.
+        lines = process.output.splitlines()
+        assert lines[0] == f"Draining: {jobs} jobs are due."
+        # On a busy machine, a stalled child process may release jobs that it claimed ahead.
         assert re.fullmatch(
-            rf"Drained: {jobs} succeeded(, \d+ given back)?\.", said[-1]
+            rf"Drained: {jobs} succeeded(, \d+ given back)?\.", lines[-1]
         )
-        assert all(line.startswith("So far: ") for line in said[1:-1]), said
-        return shut.runs(), held
+        assert all(line.startswith("So far: ") for line in lines[1:-1]), lines
+        return closed_gate.runs(), held
 
 
 def assert_each_ran_once(runs, jobs, processes):
-    assert sorted(int(word) for _, word in runs) == list(range(jobs))
+    assert sorted(int(job_number) for _, job_number in runs) == list(range(jobs))
     assert statuses() == {Status.SUCCEEDED: jobs}
-    # Some were claimed ahead and given back, if that process was kept from going on.
+    # Don't check `claims`: a stalled process may have claimed jobs ahead and released them.
     assert set(Job.objects.values_list("attempts", "recoveries")) == {(1, 0)}
     assert len({pid for pid, _ in runs}) == processes
 
@@ -84,41 +87,41 @@ def test_two_processes_of_four_threads_run_400_jobs_once_each(worker_process, tm
 
 
 @pytest.mark.slow
-def test_001_eight_processes_run_thousands_of_jobs_once_each(worker_process, tmp_path):
-    """At the gate, at one instant, every process holds jobs."""
+def test_eight_processes_run_thousands_of_jobs_once_each(worker_process, tmp_path):
+    """While the gate is closed, all processes hold jobs at the same time."""
     if not connection.features.has_select_for_update:
         pytest.skip("one write lock for all is not shared evenly by eight processes")
-    runs, held = run_all(worker_process, tmp_path, JOBS, processes=8, threads=16)
-    assert_each_ran_once(runs, JOBS, processes=8)
+    runs, held = run_all(worker_process, tmp_path, JOB_COUNT, processes=8, threads=16)
+    assert_each_ran_once(runs, JOB_COUNT, processes=8)
     assert len(held) == 8
 
 
-def test_008_claims_at_one_time_never_share_a_job():
+def test_concurrent_claims_never_share_a_job():
     specs = [worker_tasks.add_soon.spec(n, 1) for n in range(400)]
     Job.objects.dispatch_many(specs)
 
     def claim_all():
-        mine, name = [], worker_name()
+        claimed_ids, name = [], worker_name()
         while True:
             claim = Job.objects.claim(QueueSelection(), 7, uuid.uuid4(), name)
             if not claim.jobs and (claim.due_in is None or claim.due_in > 0):
-                return mine
-            mine += [job.id for job in claim.jobs]
+                return claimed_ids
+            claimed_ids += [job.id for job in claim.jobs]
 
     taken = run_together([claim_all] * 8)
-    ids = [job_id for mine in taken for job_id in mine]
+    ids = [job_id for claimed_ids in taken for job_id in claimed_ids]
     assert len(ids) == len(set(ids)) == 400
     assert statuses() == {Status.RUNNING: 400}
 
 
-def claims_by_pid(announcement, number):
-    """Wait for so many runs to say that they have started; return their processes."""
+def wait_for_run_pids(announcement, number):
+    """Wait for `number` runs to start and return the set of their process ids."""
     return {announcement.wait().split()[0] for _ in range(number)}
 
 
 @pytest.mark.slow
 def test_nothing_is_claimed_ahead_of_slow_jobs(worker_process, announcement):
-    """A second worker that is idle gets the next slow job, and no other had it before."""
+    """An idle second worker gets the next slow job, which no other worker claimed before."""
     first = worker_process("--threads=1", settings=SETTINGS)
     for number in range(3):
         worker_tasks.take_a_while.dispatch(number)
@@ -127,7 +130,7 @@ def test_nothing_is_claimed_ahead_of_slow_jobs(worker_process, announcement):
     second.wait_for("is ready as worker")
     specs = [tasks.announce_then_wait.spec(announcement.path) for _ in range(2)]
     slow = [dispatch.job.pk for dispatch in Job.objects.dispatch_many(specs)]
-    assert len(claims_by_pid(announcement, 2)) == 2
+    assert len(wait_for_run_pids(announcement, 2)) == 2
     assert not Job.objects.filter(pk__in=slow).exclude(claims=1).exists()
     announcement.release(2)
     eventually(lambda: statuses() == {Status.SUCCEEDED: 5})
@@ -135,10 +138,8 @@ def test_nothing_is_claimed_ahead_of_slow_jobs(worker_process, announcement):
 
 
 @pytest.mark.slow
-def test_what_was_claimed_ahead_of_a_slow_job_is_soon_for_others(
-    worker_process, announcement
-):
-    """A worker that took jobs for quick ones gives back what does not start soon."""
+def test_jobs_claimed_ahead_of_slow_job_are_released(worker_process, announcement):
+    """A worker that expected fast jobs releases those that it can't start soon."""
     worker_process("--threads=1", settings=SETTINGS)
     quick = Job.objects.dispatch_many([tasks.add.spec(1, n) for n in range(50)])
     eventually(lambda: statuses() == {Status.SUCCEEDED: len(quick)})
@@ -147,7 +148,7 @@ def test_what_was_claimed_ahead_of_a_slow_job_is_soon_for_others(
     announcement.wait()
     eventually(lambda: statuses()[Status.PENDING] == 4)
     other = worker_process("--threads=4", settings=SETTINGS)
-    assert len(claims_by_pid(announcement, 4)) == 1
+    assert len(wait_for_run_pids(announcement, 4)) == 1
     announcement.release(5)
     eventually(lambda: statuses() == {Status.SUCCEEDED: 55})
     rows = Job.objects.filter(pk__in=slow)

@@ -1,4 +1,4 @@
-"""worker.atomic: a task's writes and its job's success commit together, or neither."""
+"""Tests that an atomic task's writes commit together with its job's success."""
 
 import json
 import subprocess
@@ -40,7 +40,7 @@ from tests.support.task_runs import NAME, claim, context_of, registered
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-ROW_LOCKS = connection.features.has_select_for_update
+HAS_ROW_LOCKS = connection.features.has_select_for_update
 
 
 def settle(job, outcome):
@@ -48,46 +48,46 @@ def settle(job, outcome):
     return settled
 
 
-def write(name="done"):
+def create_effect(name="done"):
     Effect.objects.create(name=name)
 
 
-def names():
+def effect_names():
     return sorted(Effect.objects.values_list("name", flat=True))
 
 
-def claimed_row(**fields):
-    """A real job, claimed."""
+def create_claimed_job(**fields):
+    """Create a job and return it as a claimed job."""
     JobFactory(**{"task": NAME, "args": [], "max_attempts": 1, **fields})
     return claim()
 
 
 def run(function, *, job=None, settle=settle, context=None, **options):
-    job = job or claimed_row()
+    job = job or create_claimed_job()
     with registered(function, atomic=True, **options):
         return atomic.run_and_settle(
             job, context or context_of(job), using="default", settle=settle
         )
 
 
-def test_a_success_is_stored_with_what_the_task_wrote():
+def test_success_is_committed_with_task_writes():
     inside = []
 
-    def look_then_settle(job, outcome):
-        inside.append(connection.in_atomic_block and names())
+    def check_and_settle(job, outcome):
+        inside.append(connection.in_atomic_block and effect_names())
         return settle(job, outcome)
 
-    ended = run(write, settle=look_then_settle)
-    assert ended.outcome == Succeeded("null")
-    assert ended.settled.verdict is Verdict.WRITTEN
+    result = run(create_effect, settle=check_and_settle)
+    assert result.outcome == Succeeded("null")
+    assert result.settled.verdict is Verdict.WRITTEN
     assert inside == [["done"]]
-    assert names() == ["done"]
+    assert effect_names() == ["done"]
     job = Job.objects.get()
     assert (job.status, job.attempts) == (Status.SUCCEEDED, 1)
 
 
-def test_no_other_session_sees_either_before_the_commit(second_connection):
-    def look_then_settle(job, outcome):
+def test_writes_and_status_are_invisible_before_commit(second_connection):
+    def check_and_settle(job, outcome):
         settled = settle(job, outcome)
         with second_connection.cursor() as cursor:
             cursor.execute("SELECT COUNT(*) FROM tests_effect")
@@ -96,34 +96,38 @@ def test_no_other_session_sees_either_before_the_commit(second_connection):
             assert (effects, cursor.fetchone()[0]) == (0, "running")
         return settled
 
-    # An uncommitted write must not keep readers out, which SQLite only promises with WAL.
-    ended = run(write, settle=look_then_settle)
-    assert ended.settled.verdict is Verdict.WRITTEN
+    # An uncommitted write must not block readers. SQLite guarantees that only in WAL mode.
+    result = run(create_effect, settle=check_and_settle)
+    assert result.settled.verdict is Verdict.WRITTEN
 
 
-def test_a_lost_lease_undoes_what_the_task_wrote():
-    job = claimed_row()
+def test_lost_lease_rolls_back_task_writes():
+    job = create_claimed_job()
     Job.objects.update(claims=2, worker="another worker", processing_token=uuid.uuid4())
 
-    ended = run(write, job=job)
-    assert ended.settled.verdict is Verdict.LOST
-    assert ended.settled.holder == "another worker"
-    assert names() == []
+    result = run(create_effect, job=job)
+    assert result.settled.verdict is Verdict.LOST
+    assert result.settled.holder == "another worker"
+    assert effect_names() == []
     assert Job.objects.get().status == Status.RUNNING
 
 
-def test_a_lease_that_ended_meanwhile():
-    """Row locks: refused. One write lock: no other worker can have taken the job, so it counts."""
+def test_lease_expires_during_task():
+    """An expired lease rejects the commit on databases with row locks.
+
+    On SQLite the task holds the only write lock, so no other worker can have claimed
+    the job and the commit succeeds.
+    """
 
     def slow():
-        write()
+        create_effect()
         Job.objects.update(processing_until=DatabaseNow(-1))
 
-    ended = run(slow)
-    if ROW_LOCKS:
-        assert (ended.settled.verdict, names()) == (Verdict.LOST, [])
+    result = run(slow)
+    if HAS_ROW_LOCKS:
+        assert (result.settled.verdict, effect_names()) == (Verdict.LOST, [])
     else:
-        assert (ended.settled.verdict, names()) == (Verdict.WRITTEN, ["done"])
+        assert (result.settled.verdict, effect_names()) == (Verdict.WRITTEN, ["done"])
 
 
 @pytest.mark.parametrize(
@@ -138,56 +142,58 @@ def test_a_lease_that_ended_meanwhile():
     ],
     ids=lambda value: getattr(value, "__name__", type(value).__name__),
 )
-def test_anything_but_a_success_is_rolled_back_and_settled_afterwards(error, kind):
+def test_unsuccessful_run_is_rolled_back_and_settled_afterwards(error, kind):
     def task():
-        write()
+        create_effect()
         raise error
 
-    job = claimed_row(max_attempts=2 if kind is RetryLater else 1)
-    ended = run(task, job=job, settle=refuse)
-    assert isinstance(ended.outcome, kind)
-    assert ended.settled is None
-    assert names() == []
-    assert settle(job, ended.outcome).verdict is Verdict.WRITTEN
+    job = create_claimed_job(max_attempts=2 if kind is RetryLater else 1)
+    result = run(task, job=job, settle=refuse)
+    assert isinstance(result.outcome, kind)
+    assert result.settled is None
+    assert effect_names() == []
+    assert settle(job, result.outcome).verdict is Verdict.WRITTEN
 
 
 def refuse(job, outcome):
     raise AssertionError("nothing is to be settled")
 
 
-def test_a_run_told_that_its_lease_is_lost_is_rolled_back():
-    job = claimed_row()
+def test_run_notified_of_lost_lease_is_rolled_back():
+    job = create_claimed_job()
     context = context_of(job)
 
     def task():
-        write()
+        create_effect()
         context.lose("another worker has claimed it since")
         context.check()
 
-    ended = run(task, job=job, context=context, settle=refuse)
-    assert ended == (Released(lost=True), None)
-    assert names() == []
+    result = run(task, job=job, context=context, settle=refuse)
+    assert result == (Released(lost=True), None)
+    assert effect_names() == []
     assert issubclass(JobRunAborted, Exception)
 
 
-def test_a_job_that_cannot_be_called_begins_no_transaction():
-    job = claimed_row(task="gone.away")
-    ended = run(write, job=job, settle=refuse)
-    assert isinstance(ended.outcome, RetryLater)
-    assert ended.settled is None
+def test_unknown_task_starts_no_transaction():
+    job = create_claimed_job(task="gone.away")
+    result = run(create_effect, job=job, settle=refuse)
+    assert isinstance(result.outcome, RetryLater)
+    assert result.settled is None
 
 
-def test_a_task_that_only_returns_a_value():
-    ended = run(lambda: {"total": 3})
-    assert ended.outcome == Succeeded('{"total":3}')
+def test_task_without_writes_stores_result():
+    result = run(lambda: {"total": 3})
+    assert result.outcome == Succeeded('{"total":3}')
     assert Job.objects.get().result == {"total": 3}
 
 
-# --- What each statement sees
+# --- Isolation and locking
 
 
-@pytest.mark.skipif(not ROW_LOCKS, reason="one writer at a time: no keeper can renew")
-def test_a_renewal_while_the_task_runs_does_not_hinder_its_settle(second_connection):
+@pytest.mark.skipif(
+    not HAS_ROW_LOCKS, reason="one writer at a time: no keeper can renew"
+)
+def test_lease_renewal_during_task_does_not_block_settle(second_connection):
     level = "TRANSACTION ISOLATION LEVEL REPEATABLE READ"
     if connection.vendor == "postgresql":
         level = f"CHARACTERISTICS AS {level}"
@@ -195,53 +201,55 @@ def test_a_renewal_while_the_task_runs_does_not_hinder_its_settle(second_connect
         cursor.execute(f"SET SESSION {level}")
 
     def task():
-        assert Job.objects.get().claims == 1  # under a snapshot it would begin here
+        assert Job.objects.get().claims == 1  # would start a snapshot
         with second_connection.cursor() as cursor:
             cursor.execute("UPDATE leasequeue_job SET suppressed = 7")
-        write()
+        create_effect()
         return Job.objects.get().suppressed
 
     try:
-        ended = run(task)
+        result = run(task)
     finally:
         connection.close()
-    assert ended.outcome == Succeeded("7")
-    assert ended.settled.verdict is Verdict.WRITTEN
+    assert result.outcome == Succeeded("7")
+    assert result.settled.verdict is Verdict.WRITTEN
 
 
-@pytest.mark.skipif(ROW_LOCKS, reason="there is one lock for all only on SQLite")
+@pytest.mark.skipif(HAS_ROW_LOCKS, reason="there is one lock for all only on SQLite")
 @pytest.mark.parametrize("mode", [None, "DEFERRED", "IMMEDIATE", "EXCLUSIVE"])
-def test_the_only_write_lock_is_taken_before_the_task_begins(mode, monkeypatch):
-    """Otherwise a task that reads first could not write after another connection did."""
+def test_sqlite_write_lock_is_taken_before_task_starts(mode, monkeypatch):
+    """Without the lock, a task that reads first couldn't write once another connection
+    had written.
+    """
     options = connection.settings_dict["OPTIONS"]
     monkeypatch.setitem(options, "transaction_mode", mode)
     connection.close()
 
     def task():
-        assert names() == []
+        assert effect_names() == []
         with new_connection() as other:
             other.settings_dict["OPTIONS"]["timeout"] = 0
             with pytest.raises(OperationalError, match="locked"), other.cursor() as c:
                 c.execute("UPDATE leasequeue_job SET suppressed = 7")
-        write()
+        create_effect()
 
     try:
-        ended = run(task)
+        result = run(task)
         assert connection.transaction_mode == mode
     finally:
         connection.close()
-    assert ended.outcome == Succeeded("null")
-    assert names() == ["done"]
+    assert result.outcome == Succeeded("null")
+    assert effect_names() == ["done"]
 
 
-# --- Trouble at the end
+# --- Database errors while settling or committing
 
 
-@pytest.mark.skipif(not ROW_LOCKS, reason="no rows are locked on SQLite")
-def test_a_row_that_another_session_has_locked_is_waited_for(monkeypatch):
+@pytest.mark.skipif(not HAS_ROW_LOCKS, reason="no rows are locked on SQLite")
+def test_settle_waits_for_locked_job_row(monkeypatch):
     seen = []
 
-    def look(job, outcome):
+    def recording_settle(job, outcome):
         settled = settle(job, outcome)
         seen.append(settled.verdict)
         if settled.verdict is Verdict.BUSY and len(seen) == 2:
@@ -249,72 +257,76 @@ def test_a_row_that_another_session_has_locked_is_waited_for(monkeypatch):
         return settled
 
     with new_connection() as holder:
-        job = claimed_row()
+        job = create_claimed_job()
         holder.set_autocommit(False)
         with holder.cursor() as cursor:
             cursor.execute("SELECT id FROM leasequeue_job FOR UPDATE")
-        ended = run(write, job=job, settle=look)
+        result = run(create_effect, job=job, settle=recording_settle)
     assert seen == [Verdict.BUSY, Verdict.BUSY, Verdict.WRITTEN]
-    assert ended.settled.verdict is Verdict.WRITTEN
-    assert names() == ["done"]
+    assert result.settled.verdict is Verdict.WRITTEN
+    assert effect_names() == ["done"]
 
 
-def test_a_deadlock_in_the_settle_is_no_attempt():
-    job = claimed_row()
+def test_deadlock_in_settle_does_not_count_as_attempt():
+    job = create_claimed_job()
     with failing(deadlock(), match="UPDATE", times=99) as refused:
-        # The task's own statement is no UPDATE.
-        ended = run(write, job=job)
+        # The task only runs an INSERT, so only the settle's UPDATE fails.
+        result = run(create_effect, job=job)
     assert refused
-    assert isinstance(ended.outcome, RetryLater)
-    assert ended.outcome.counted is False
-    assert ended.outcome.delay <= timedelta(seconds=2)
-    assert ended.settled is None
-    assert names() == []
+    assert isinstance(result.outcome, RetryLater)
+    assert result.outcome.counted is False
+    assert result.outcome.delay <= timedelta(seconds=2)
+    assert result.settled is None
+    assert effect_names() == []
 
 
-def test_endless_deadlocks_are_a_failed_attempt_in_the_end():
-    job, outcomes = claimed_row(), []
+def test_repeated_deadlocks_eventually_count_as_failed_attempt():
+    job, outcomes = create_claimed_job(), []
     for _ in range(11):
         with failing(deadlock(), match="UPDATE", times=99):
-            outcomes.append(run(write, job=job).outcome)
+            outcomes.append(run(create_effect, job=job).outcome)
         job.errors_text = json.dumps(errors_with(job.errors, outcomes[-1].error, 10))
     assert [type(o) for o in outcomes] == [RetryLater] * 10 + [Failed]
     assert outcomes[-1].counted is True
 
 
-def assert_no_attempt(job, ended):
-    assert isinstance(ended.outcome, RetryLater)
-    assert ended.outcome.counted is False
-    assert ended.settled is None
-    assert names() == []
-    assert settle(job, ended.outcome).verdict is Verdict.WRITTEN
+def assert_attempt_not_counted(job, result):
+    assert isinstance(result.outcome, RetryLater)
+    assert result.outcome.counted is False
+    assert result.settled is None
+    assert effect_names() == []
+    assert settle(job, result.outcome).verdict is Verdict.WRITTEN
     assert Job.objects.get().status == Status.PENDING
 
 
-@pytest.mark.skipif(not ROW_LOCKS, reason="SQLite has no connection to lose")
-def test_a_connection_lost_in_the_settle_is_no_attempt():
-    job = claimed_row()
+@pytest.mark.skipif(not HAS_ROW_LOCKS, reason="SQLite has no connection to lose")
+def test_connection_lost_in_settle_does_not_count_as_attempt():
+    job = create_claimed_job()
     with failing(connection_lost(), match="UPDATE", times=99):
-        ended = run(write, job=job)
-    assert_no_attempt(job, ended)
+        result = run(create_effect, job=job)
+    assert_attempt_not_counted(job, result)
 
 
-@pytest.mark.skipif(not ROW_LOCKS, reason="SQLite has no connection to lose")
-def test_a_connection_lost_at_the_begin_is_no_attempt(monkeypatch):
-    job, called = claimed_row(), []
+@pytest.mark.skipif(not HAS_ROW_LOCKS, reason="SQLite has no connection to lose")
+def test_connection_lost_at_begin_does_not_count_as_attempt(monkeypatch):
+    job, called = create_claimed_job(), []
 
     def refuse(autocommit, **options):
         raise connection_lost()
 
     with monkeypatch.context() as patched:
         patched.setattr(connection, "set_autocommit", refuse)
-        ended = run(lambda: called.append(1), job=job)
+        result = run(lambda: called.append(1), job=job)
     assert called == []
-    assert_no_attempt(job, ended)
+    assert_attempt_not_counted(job, result)
 
 
-def commits(monkeypatch, error, *, after=False):
-    """Make the next commit raise; `after` it was done, so that only its answer is lost."""
+def fail_next_commit(monkeypatch, error, *, after=False):
+    """Make the next commit raise `error`.
+
+    With after=True, commit first and then raise, as if only the server's response had
+    been lost.
+    """
     real, calls = connection.commit, []
 
     def commit():
@@ -328,66 +340,66 @@ def commits(monkeypatch, error, *, after=False):
     monkeypatch.setattr(connection, "commit", commit)
 
 
-def test_a_commit_that_is_refused_is_a_failed_attempt(monkeypatch):
-    job = claimed_row()
-    commits(monkeypatch, IntegrityError("a deferred constraint"))
-    ended = run(write, job=job)
-    assert isinstance(ended.outcome, Failed)
-    assert ended.outcome.error["message"] == "a deferred constraint"
-    assert ended.settled is None
-    assert names() == []
-    assert settle(job, ended.outcome).verdict is Verdict.WRITTEN
+def test_rejected_commit_is_failed_attempt(monkeypatch):
+    job = create_claimed_job()
+    fail_next_commit(monkeypatch, IntegrityError("a deferred constraint"))
+    result = run(create_effect, job=job)
+    assert isinstance(result.outcome, Failed)
+    assert result.outcome.error["message"] == "a deferred constraint"
+    assert result.settled is None
+    assert effect_names() == []
+    assert settle(job, result.outcome).verdict is Verdict.WRITTEN
 
 
-@pytest.mark.skipif(not ROW_LOCKS, reason="SQLite has no connection to lose")
-def test_a_commit_of_which_only_the_answer_was_lost_is_recognised(monkeypatch):
-    job = claimed_row()
-    commits(monkeypatch, connection_lost(), after=True)
-    ended = run(write, job=job)
-    assert ended == (Succeeded("null"), SettleResult(Verdict.WRITTEN))
-    assert names() == ["done"]
+@pytest.mark.skipif(not HAS_ROW_LOCKS, reason="SQLite has no connection to lose")
+def test_commit_with_lost_response_is_recognized_as_success(monkeypatch):
+    job = create_claimed_job()
+    fail_next_commit(monkeypatch, connection_lost(), after=True)
+    result = run(create_effect, job=job)
+    assert result == (Succeeded("null"), SettleResult(Verdict.WRITTEN))
+    assert effect_names() == ["done"]
 
 
-@pytest.mark.skipif(not ROW_LOCKS, reason="SQLite has no connection to lose")
-def test_a_commit_lost_with_its_connection_is_no_attempt(monkeypatch):
-    job = claimed_row()
-    commits(monkeypatch, connection_lost())
-    ended = run(write, job=job)
-    assert_no_attempt(job, ended)
+@pytest.mark.skipif(not HAS_ROW_LOCKS, reason="SQLite has no connection to lose")
+def test_commit_lost_with_connection_does_not_count_as_attempt(monkeypatch):
+    job = create_claimed_job()
+    fail_next_commit(monkeypatch, connection_lost())
+    result = run(create_effect, job=job)
+    assert_attempt_not_counted(job, result)
 
 
-@pytest.mark.skipif(not ROW_LOCKS, reason="SQLite has no connection to lose")
-def test_a_lost_commit_that_cannot_be_looked_for_is_no_attempt(monkeypatch):
-    job = claimed_row()
-    commits(monkeypatch, connection_lost())
+@pytest.mark.skipif(not HAS_ROW_LOCKS, reason="SQLite has no connection to lose")
+def test_unverifiable_commit_does_not_count_as_attempt(monkeypatch):
+    job = create_claimed_job()
+    fail_next_commit(monkeypatch, connection_lost())
     with failing(connection_lost(), match="lasts", times=9) as looks:
-        ended = run(write, job=job)
+        result = run(create_effect, job=job)
     assert looks
-    assert_no_attempt(job, ended)
+    assert_attempt_not_counted(job, result)
 
 
 @pytest.mark.parametrize("error", [ValueError("late"), SystemExit(3)], ids=type)
-def test_case_084_a_callback_that_raises_after_the_commit(error, caplog):
+def test_on_commit_callback_error_does_not_fail_job(error, caplog):
     called = []
 
     def fail():
         raise error
 
     def task():
-        write()
+        create_effect()
         transaction.on_commit(lambda: called.append("first"))
         transaction.on_commit(fail)
 
-    ended = run(task)
-    assert ended.settled.verdict is Verdict.WRITTEN
+    result = run(task)
+    assert result.settled.verdict is Verdict.WRITTEN
     assert called == ["first"]
-    assert names() == ["done"]
+    assert effect_names() == ["done"]
     assert Job.objects.get().status == Status.SUCCEEDED
     assert "one of its on_commit() callbacks raised" in caplog.text
-    assert run(write).settled.verdict is Verdict.WRITTEN
+    assert run(create_effect).settled.verdict is Verdict.WRITTEN
 
 
-def test_callbacks_of_a_run_that_is_undone_are_not_called():
+def test_on_commit_callbacks_are_not_called_after_rollback():
     called = []
 
     def task():
@@ -398,81 +410,82 @@ def test_callbacks_of_a_run_that_is_undone_are_not_called():
     assert called == []
 
 
-# --- What the task does to the transaction
+# --- Tasks that interfere with the transaction
 
 
-def test_a_block_left_open_is_a_failed_attempt():
+def test_unclosed_atomic_block_is_failed_attempt():
     def task():
         transaction.atomic().__enter__()
-        write()
+        create_effect()
 
-    ended = run(task)
-    assert ended.outcome.error["exception_class"].endswith("TransactionLeftOpen")
-    assert names() == []
+    result = run(task)
+    assert result.outcome.error["exception_class"].endswith("TransactionLeftOpen")
+    assert effect_names() == []
     assert not connection.in_atomic_block
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_a_transaction_left_open_on_another_database_is_a_failed_attempt():
+def test_open_transaction_on_other_database_is_failed_attempt():
     def task():
-        write()
+        create_effect()
         transaction.atomic(using="other").__enter__()
         Effect.objects.using("other").create(name="lost")
 
-    ended = run(task)
-    assert "open on other" in ended.outcome.error["message"]
-    assert names() == []
+    result = run(task)
+    assert "open on other" in result.outcome.error["message"]
+    assert effect_names() == []
     assert Effect.objects.using("other").count() == 0
 
 
-def test_an_error_swallowed_without_a_savepoint_cannot_be_committed():
+def test_error_swallowed_without_savepoint_fails_job():
     def task():
-        write()
+        create_effect()
         try:
             with transaction.atomic(savepoint=False):
                 raise IntegrityError("swallowed")
         except IntegrityError:
             pass
 
-    ended = run(task)
-    assert isinstance(ended.outcome, Failed)
-    assert "TransactionManagementError" in ended.outcome.error["exception_class"]
-    assert names() == []
+    result = run(task)
+    assert isinstance(result.outcome, Failed)
+    assert "TransactionManagementError" in result.outcome.error["exception_class"]
+    assert effect_names() == []
 
 
-def test_case_082_a_bad_statement_swallowed_by_an_atomic_task():
+def test_swallowed_sql_error_fails_job_only_on_postgresql():
     def task():
-        write()
+        create_effect()
         try:
             with connection.cursor() as cursor:
                 cursor.execute("SELECT nothing FROM nowhere")
         except DatabaseError:
             pass
 
-    job = claimed_row()
-    ended = run(task, job=job)
-    # PostgreSQL refuses everything after it; for the others it never was in the way.
-    aborted = not isinstance(ended.outcome, Succeeded)
+    job = create_claimed_job()
+    result = run(task, job=job)
+    # PostgreSQL aborts the whole transaction after a failed statement. The other
+    # databases carry on.
+    aborted = not isinstance(result.outcome, Succeeded)
     assert aborted is (connection.vendor == "postgresql")
-    assert names() == ([] if aborted else ["done"])
+    assert effect_names() == ([] if aborted else ["done"])
     if aborted:
-        assert settle(job, ended.outcome).verdict is Verdict.WRITTEN
+        assert settle(job, result.outcome).verdict is Verdict.WRITTEN
 
 
-def test_it_runs_inside_a_transaction_of_the_caller():
-    job = claimed_row()
+def test_runs_inside_caller_transaction():
+    job = create_claimed_job()
     with transaction.atomic():
-        ended = run(write, job=job)
-        assert ended.settled.verdict is Verdict.WRITTEN
+        result = run(create_effect, job=job)
+        assert result.settled.verdict is Verdict.WRITTEN
         transaction.set_rollback(True)
-    assert names() == []
+    assert effect_names() == []
     assert Job.objects.get().status == Status.RUNNING
 
 
-# --- Killed in between
+# --- Process killed before the commit
 
 
-SCRIPT = """
+KILL_BEFORE_COMMIT_SCRIPT = """
     import os, signal, sys
     import django
     django.setup()
@@ -497,10 +510,10 @@ SCRIPT = """
 """
 
 
-def test_killed_between_the_settle_and_the_commit_neither_is_left():
+def test_kill_between_settle_and_commit_stores_nothing():
     JobFactory(task=NAME, args=[])
     died = subprocess.run(
-        [sys.executable, "-c", textwrap.dedent(SCRIPT)],
+        [sys.executable, "-c", textwrap.dedent(KILL_BEFORE_COMMIT_SCRIPT)],
         env=worker_environment(),
         capture_output=True,
         text=True,
@@ -508,41 +521,41 @@ def test_killed_between_the_settle_and_the_commit_neither_is_left():
     )
     assert died.returncode == -9, died.stderr
     assert died.stdout == "written 1\n"
-    assert names() == []
+    assert effect_names() == []
     job = Job.objects.get()
     assert (job.status, job.attempts) == (Status.RUNNING, 0)
-    # The lease ends, and the next worker runs it once more, whole.
+    # Once the lease expires, the next worker runs the job again from the start.
     Job.objects.update(processing_until=DatabaseNow(-timedelta(seconds=1)))
     again = claim()
     assert (again.id, again.recoveries) == (job.id, 1)
-    assert run(write, job=again).settled.verdict is Verdict.WRITTEN
-    assert names() == ["done"]
+    assert run(create_effect, job=again).settled.verdict is Verdict.WRITTEN
+    assert effect_names() == ["done"]
 
 
-def test_a_fault_of_the_worker_itself_is_a_failed_attempt(monkeypatch, caplog):
+def test_internal_worker_error_is_failed_attempt(monkeypatch, caplog):
     def broken(*_):
         raise RuntimeError("a fault of ours")
 
-    job = claimed_row()
+    job = create_claimed_job()
     monkeypatch.setattr(atomic, "prepare", broken)
-    ended = run(write, job=job, settle=refuse)
-    assert isinstance(ended.outcome, Failed)
-    assert ended.settled is None
+    result = run(create_effect, job=job, settle=refuse)
+    assert isinstance(result.outcome, Failed)
+    assert result.settled is None
     assert "could not be run" in caplog.text
 
 
-def test_a_database_that_is_busy_at_the_start_is_no_attempt():
-    if ROW_LOCKS:
+def test_locked_database_at_begin_does_not_count_as_attempt():
+    if HAS_ROW_LOCKS:
         pytest.skip("only SQLite takes a lock at the start")
-    job = claimed_row()
+    job = create_claimed_job()
     with failing(OperationalError("database is locked"), match="BEGIN"):
-        ended = run(write, job=job, settle=refuse)
-    assert isinstance(ended.outcome, RetryLater)
-    assert ended.outcome.counted is False
+        result = run(create_effect, job=job, settle=refuse)
+    assert isinstance(result.outcome, RetryLater)
+    assert result.outcome.counted is False
 
 
-def test_in_a_thread_of_the_worker():
-    job = claimed_row()
-    with in_thread(lambda: run(write, job=job)) as ended:
-        assert ended.result().settled.verdict is Verdict.WRITTEN
-    assert names() == ["done"]
+def test_runs_in_separate_thread():
+    job = create_claimed_job()
+    with in_thread(lambda: run(create_effect, job=job)) as result:
+        assert result.result().settled.verdict is Verdict.WRITTEN
+    assert effect_names() == ["done"]

@@ -1,4 +1,4 @@
-"""The Python of docs/backend.md is run, and does what the text beside it says."""
+"""Tests that the Python examples in docs/backend.md behave as documented."""
 
 import sys
 from types import ModuleType
@@ -18,14 +18,14 @@ from tests.support import documents
 from tests.support.job_rows import claim
 from tests.support.processes import ROOT
 
-TEXT = (ROOT / "docs/backend.md").read_text()
+DOC_TEXT = (ROOT / "docs/backend.md").read_text()
 
 
-def test_the_snippets(settings):
+def test_examples_run(settings):
     module = ModuleType("tests.tasks.backend_docs")
     with mock.patch.dict(registry._tasks), mock.patch.dict(sys.modules):
         sys.modules[module.__name__] = module
-        for code in documents.blocks("python", TEXT):
+        for code in documents.blocks("python", DOC_TEXT):
             if "Django 6.1" in code and django.VERSION < (6, 1):
                 continue
             exec(code, vars(module))
@@ -39,15 +39,15 @@ def test_the_snippets(settings):
             module.send_receipt, [7], dedup="receipt:7"
         )
         assert (holder.pk, outcome) == (int(module.first.id), "skipped")
-        assert [one.check() for one in task_backends.all()] == [[], []]
+        assert [backend.check() for backend in task_backends.all()] == [[], []]
         if django.VERSION >= (6, 1):
             assert module.charge.enqueue(3).id == module.charge.enqueue(3).id
         assert registry.get(job.task).timeout is None
         assert len(claim()) == Job.objects.count()
 
 
-def test_the_options_are_named():
-    options = TEXT.partition("## Options")[2].partition("\n## ")[0]
+def test_all_options_are_documented():
+    options = DOC_TEXT.partition("## Options")[2].partition("\n## ")[0]
     assert {
         name for name in (*TASK_OPTIONS, *JOB_OPTIONS) if f"`{name}`" not in options
     } == set()

@@ -1,4 +1,8 @@
-"""The backend's own: options of the queue, what workers know, and Job.objects.dispatch."""
+"""Tests for what the django.tasks backend adds to Django's API.
+
+This covers extra task options, task registration for workers, and
+Job.objects.dispatch().
+"""
 
 import sys
 from datetime import datetime, timedelta
@@ -24,22 +28,24 @@ from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, temporary_task
 from tests.support.tasks import django_tasks as tasks
 
-OURS = "django_leasequeue.backend.LeaseQueueBackend"
-# Django 6.0 takes no options in the decorator.
-IN_DECORATOR = pytest.mark.skipif(django.VERSION < (6, 1), reason="new in Django 6.1")
+LEASEQUEUE_BACKEND = "django_leasequeue.backend.LeaseQueueBackend"
+# The @task decorator doesn't accept backend-specific options on Django 6.0.
+requires_decorator_options = pytest.mark.skipif(
+    django.VERSION < (6, 1), reason="new in Django 6.1"
+)
 
 
 @pytest.fixture(autouse=True)
-def configured(settings):
+def backend_settings(settings):
     settings.LEASEQUEUE = tasks.SETTINGS
-    settings.TASKS = {"default": {"BACKEND": OURS, "QUEUES": []}}
+    settings.TASKS = {"default": {"BACKEND": LEASEQUEUE_BACKEND, "QUEUES": []}}
     with mock.patch.dict(registry._tasks):
         yield
 
 
 @pytest.fixture
 def module():
-    """A module that workers would find, with a function in it."""
+    """Return a task module that workers can discover, with a work() function."""
     module = ModuleType("tests.tasks.django_made")
     exec("def work(*args, **kwargs):\n    return 1\n", vars(module))
     with mock.patch.dict(sys.modules, {module.__name__: module}):
@@ -51,60 +57,65 @@ def work(module):
     return module.work
 
 
-NAME = "tests.tasks.django_made.work"
+TASK_NAME = "tests.tasks.django_made.work"
 
 
 # --- Options
 
 
-def test_time_limits_of_a_backend_and_of_one_job(settings, work):
+def test_timeout_and_expires_per_backend_and_per_job(settings, work):
     options = {"timeout": 30, "expires": 60}
-    settings.TASKS = {"default": {"BACKEND": OURS, "OPTIONS": options}}
-    made = task(work)
-    usual = Job.objects.get(pk=made.enqueue().id)
-    assert (usual.timeout, registry.get(NAME).timeout_in("default")) == (None, 30)
-    assert usual.expires_at - usual.created_at == timedelta(seconds=60)
-    free = made.using(timeout=None).using(expires=None, priority=1).enqueue()
+    settings.TASKS = {"default": {"BACKEND": LEASEQUEUE_BACKEND, "OPTIONS": options}}
+    django_task = task(work)
+    default_job = Job.objects.get(pk=django_task.enqueue().id)
+    assert (default_job.timeout, registry.get(TASK_NAME).timeout_in("default")) == (
+        None,
+        30,
+    )
+    assert default_job.expires_at - default_job.created_at == timedelta(seconds=60)
+    free = django_task.using(timeout=None).using(expires=None, priority=1).enqueue()
     assert Job.objects.filter(pk=free.id, timeout=0, expires_at=None).exists()
-    late = made.using(expires=usual.created_at).enqueue()
+    late = django_task.using(expires=default_job.created_at).enqueue()
     claim()
     late.refresh()
     assert late.errors[-1].traceback.endswith("was cancelled: expired\n")
     with pytest.raises(InvalidTask, match="expires must be more than 0"):
-        made.using(expires=0)
+        django_task.using(expires=0)
     with pytest.raises(TypeError, match="timeout= as a keyword argument"):
-        Job.objects.dispatch(made.using(timeout=1))
+        Job.objects.dispatch(django_task.using(timeout=1))
 
 
-@IN_DECORATOR
+@requires_decorator_options
 @pytest.mark.parametrize(("given", "limit"), [({}, 30), ({"timeout": None}, None)])
-def test_time_limits_of_the_project(settings, work, given, limit):
+def test_timeout_defaults_to_project_setting(settings, work, given, limit):
     settings.LEASEQUEUE = {"TIMEOUT": 30}
     task(**given)(work)
-    assert registry.get(NAME).timeout_in("default") == limit
+    assert registry.get(TASK_NAME).timeout_in("default") == limit
 
 
-@IN_DECORATOR
-def test_limits_in_the_decorator_are_formats(module):
+@requires_decorator_options
+def test_decorator_limit_keys_are_format_strings(module):
     exec("def work(who):\n    return 1\n", vars(module))
-    made = task(rate=Rate("api:{who}", 5, per=60), concurrency="of:{who}")(module.work)
-    assert Job.objects.get(pk=made.using(priority=1).enqueue(7).id).limits == [
+    django_task = task(rate=Rate("api:{who}", 5, per=60), concurrency="of:{who}")(
+        module.work
+    )
+    assert Job.objects.get(pk=django_task.using(priority=1).enqueue(7).id).limits == [
         {"key": "of:7", "limit": 1},
         {"key": "api:7", "limit": 5, "per": 60},
     ]
 
 
-def test_limits_of_using_are_taken_as_they_are(work):
-    made = task(work).using(rate=Rate("{who}", 5, per=60))
-    job = Job.objects.get(pk=made.enqueue().id)
+def test_using_limit_keys_are_not_formatted(work):
+    django_task = task(work).using(rate=Rate("{who}", 5, per=60))
+    job = Job.objects.get(pk=django_task.enqueue().id)
     assert job.limits == [{"key": "{who}", "limit": 5, "per": 60}]
     with pytest.raises(TypeError, match="rate= as a keyword argument"):
-        Job.objects.dispatch(made)
+        Job.objects.dispatch(django_task)
 
 
-@IN_DECORATOR
+@requires_decorator_options
 def test_options_in_the_decorator(work):
-    made = task(
+    django_task = task(
         max_attempts=5,
         timeout=timedelta(seconds=30),
         on_timeout="fail",
@@ -115,27 +126,31 @@ def test_options_in_the_decorator(work):
         aliases=["work.before"],
         redact=["token"],
     )(work)
-    known = registry.get(NAME)
-    assert registry.get("work.before") is known
-    assert (known.max_attempts, known.timeout, known.on_timeout) == (5, 30, "fail")
-    assert known.retry_on == (OSError,)
-    assert registry.redaction(NAME).shown({"kwargs": {"token": 1}}) == {
+    registered_task = registry.get(TASK_NAME)
+    assert registry.get("work.before") is registered_task
+    assert (
+        registered_task.max_attempts,
+        registered_task.timeout,
+        registered_task.on_timeout,
+    ) == (5, 30, "fail")
+    assert registered_task.retry_on == (OSError,)
+    assert registry.redaction(TASK_NAME).shown({"kwargs": {"token": 1}}) == {
         "kwargs": {"token": "[hidden]"}
     }
-    result = made.enqueue(7)
+    result = django_task.enqueue(7)
     job = Job.objects.get()
     assert (job.dedup_id, job.max_attempts) == ("work:7", 5)
     assert (job.group, job.meta) == ("g", {"a": 1})
-    assert made.enqueue(7).id == result.id
+    assert django_task.enqueue(7).id == result.id
 
 
-@IN_DECORATOR
+@requires_decorator_options
 def test_a_schedule_in_the_decorator(work):
     task(schedule=every(minutes=10))(work)
-    assert [options.name for options, _ in registry.declared().values()] == [NAME]
+    assert [options.name for options, _ in registry.declared().values()] == [TASK_NAME]
 
 
-@IN_DECORATOR
+@requires_decorator_options
 @pytest.mark.parametrize(
     "option",
     [
@@ -149,59 +164,63 @@ def test_a_schedule_in_the_decorator(work):
     ],
     ids=str,
 )
-def test_options_that_cant_be(work, option):
+def test_invalid_option_value_is_rejected(work, option):
     with pytest.raises(InvalidTask):
         task(**option)(work)
     with pytest.raises(UnknownTask):
-        registry.get(NAME)
+        registry.get(TASK_NAME)
 
 
-@IN_DECORATOR
-def test_options_that_do_not_exist(work):
+@requires_decorator_options
+def test_unknown_option_is_rejected(work):
     with pytest.raises(TypeError, match="max_tries"):
         task(max_tries=3)(work)
 
 
-@IN_DECORATOR
-def test_one_function_has_one_timeout(work):
-    """A job's row names its function, so a worker could not tell them apart."""
-    made = task(timeout=5)(work)
+@requires_decorator_options
+def test_conflicting_timeouts_for_same_function_are_rejected(work):
+    """A job stores only its function's path, so a worker couldn't distinguish two tasks
+    for the same function.
+    """
+    django_task = task(timeout=5)(work)
     with pytest.raises(InvalidTask, match="a different timeout"):
         task(timeout=500)(work)
-    assert task(timeout=5, priority=3)(work).func is made.func
+    assert task(timeout=5, priority=3)(work).func is django_task.func
 
 
-def test_options_for_all_tasks_of_a_backend(settings, work):
-    """The only way on Django 6.0."""
+def test_backend_options_apply_to_all_its_tasks(settings, work):
+    """The backend's OPTIONS are the only way to set task options on Django 6.0."""
     options = {"max_attempts": 4, "timeout": 60, "discard_on": [KeyError]}
-    settings.TASKS = {"default": {"BACKEND": OURS, "OPTIONS": options}}
-    made = task(work)
-    known = registry.get(NAME)
-    assert (known.timeout, known.discard_on) == (60, (KeyError,))
-    made.enqueue()
+    settings.TASKS = {"default": {"BACKEND": LEASEQUEUE_BACKEND, "OPTIONS": options}}
+    django_task = task(work)
+    registered_task = registry.get(TASK_NAME)
+    assert (registered_task.timeout, registered_task.discard_on) == (60, (KeyError,))
+    django_task.enqueue()
     assert Job.objects.get().max_attempts == 4
-    made.using(max_attempts=2).enqueue()
+    django_task.using(max_attempts=2).enqueue()
     assert Job.objects.latest("pk").max_attempts == 2
 
 
-def test_attempts_of_the_backend_that_using_names(settings, work):
+def test_max_attempts_comes_from_backend_passed_to_using(settings, work):
     settings.TASKS = {
-        "default": {"BACKEND": OURS},
-        "often": {"BACKEND": OURS, "OPTIONS": {"max_attempts": 9}},
+        "default": {"BACKEND": LEASEQUEUE_BACKEND},
+        "often": {"BACKEND": LEASEQUEUE_BACKEND, "OPTIONS": {"max_attempts": 9}},
     }
-    made = task(work)
-    made.enqueue()
-    made.using(backend="often").enqueue()
+    django_task = task(work)
+    django_task.enqueue()
+    django_task.using(backend="often").enqueue()
     assert [job.max_attempts for job in Job.objects.order_by("pk")] == [1, 9]
 
 
-def test_using_takes_what_a_job_has():
+def test_using_accepts_job_options():
     first = tasks.answer.using(group="before").enqueue()
-    made = tasks.answer.using(group="g", meta={"a": 1}, max_attempts=3, priority=5)
-    made = made.using(after_group="before")
-    assert isinstance(made, LeaseTask)
+    django_task = tasks.answer.using(
+        group="g", meta={"a": 1}, max_attempts=3, priority=5
+    )
+    django_task = django_task.using(after_group="before")
+    assert isinstance(django_task, LeaseTask)
     assert tasks.answer.group is None
-    made.enqueue()
+    django_task.enqueue()
     job = Job.objects.exclude(pk=first.id).get()
     assert job.blocked
     assert (job.group, job.meta, job.max_attempts, job.priority) == (
@@ -217,8 +236,8 @@ def test_using_takes_what_a_job_has():
 # --- Dedup ids
 
 
-def test_a_dedup_id_that_is_held():
-    """The result is that of the job which holds it; nothing is told to have been enqueued."""
+def test_duplicate_enqueue_returns_existing_result():
+    """A duplicate returns the existing job's result and doesn't send task_enqueued."""
     once = tasks.give_back.using(dedup="x", priority=4)
     first = once.enqueue(1)
     with mock.patch("django.tasks.signals.task_enqueued.send") as send:
@@ -229,7 +248,7 @@ def test_a_dedup_id_that_is_held():
     assert Job.objects.get().suppressed == 1
 
 
-def test_rules_of_a_dedup_id():
+def test_dedup_replace_and_conflict():
     changed = tasks.give_back.using(dedup=Dedup("x", replace=True))
     first = changed.enqueue(1)
     assert changed.enqueue(2).id == first.id
@@ -239,59 +258,59 @@ def test_rules_of_a_dedup_id():
         tasks.answer.using(dedup="x").enqueue()
 
 
-# --- What workers know
+# --- Task registration for workers
 
 
-def test_a_module_that_workers_do_not_import(settings):
+def test_enqueue_rejects_module_not_imported_by_workers(settings):
     settings.LEASEQUEUE = {}
     with pytest.raises(InvalidTask, match="TASK_MODULES"):
         tasks.answer.enqueue()
     assert not Job.objects.exists()
 
 
-def test_arguments_that_do_not_fit():
+def test_enqueue_rejects_mismatched_arguments():
     with pytest.raises(TypeError, match=r"answer\(\)"):
         tasks.answer.enqueue(1)
     with pytest.raises(TypeError, match="missing"):
         tasks.tell_context.enqueue()
 
 
-def test_tasks_of_other_backends_are_known_too(settings, module):
-    """Jobs of them come from processes that have called using(backend=...)."""
+def test_tasks_of_other_backends_are_registered(settings, module):
+    """Another process may enqueue a task of another backend here with using(backend=...)."""
     immediate = "django.tasks.backends.immediate.ImmediateBackend"
     settings.TASKS = {
         "default": {"BACKEND": immediate},
         "missing": {"BACKEND": "no.such.Backend"},
-        "queue": {"BACKEND": OURS, "OPTIONS": {"timeout": 9}},
+        "queue": {"BACKEND": LEASEQUEUE_BACKEND, "OPTIONS": {"timeout": 9}},
     }
     module.made = task(module.work)
     assert not isinstance(module.made, LeaseTask)
     with pytest.raises(UnknownTask):
-        registry.get(NAME)
+        registry.get(TASK_NAME)
     registry.import_tasks(module.__name__)
-    assert registry.get(NAME).timeout == 9
+    assert registry.get(TASK_NAME).timeout == 9
     queued = module.made.using(backend="queue")
     result = queued.enqueue(5)
-    assert Job.objects.get().task == NAME
+    assert Job.objects.get().task == TASK_NAME
     assert task_backends["queue"].get_result(result.id) == result
-    # No worker could run them without a backend of ours.
-    registry._tasks.pop(NAME)
+    # Without a LeaseQueueBackend no worker could run the task, so it isn't registered.
+    registry._tasks.pop(TASK_NAME)
     settings.TASKS = {"default": {"BACKEND": immediate}}
     registry.import_tasks(module.__name__)
     with pytest.raises(UnknownTask):
-        registry.get(NAME)
+        registry.get(TASK_NAME)
 
 
-def test_a_module_that_was_reloaded(module):
+def test_reloaded_module_replaces_registered_task(module):
     task(module.work)
     exec("def work(new): pass", vars(module))
     task(module.work)
-    assert registry.get(NAME).func is module.work
+    assert registry.get(TASK_NAME).func is module.work
 
 
 @pytest.mark.parametrize("name", ["subprocess.check_output", "no.such.task"])
-def test_a_row_names_registered_tasks_only(name):
-    """Nothing is imported or called because a row says so."""
+def test_get_result_resolves_only_registered_tasks(name):
+    """A task name stored in a job row never causes an import or a call."""
     job = JobFactory(task=name)
     with pytest.raises(TaskResultDoesNotExist, match=name):
         default_task_backend.get_result(str(job.pk))
@@ -300,7 +319,7 @@ def test_a_row_names_registered_tasks_only(name):
 # --- Job.objects.dispatch
 
 
-def test_dispatch_of_such_a_task():
+def test_dispatch_accepts_django_task():
     job, outcome = Job.objects.dispatch(tasks.send_mail, ["ann"], delay=60)
     assert outcome == "added"
     assert (job.queue, job.priority) == ("mail", 7)
@@ -310,10 +329,12 @@ def test_dispatch_of_such_a_task():
     assert result.task.run_after > result.enqueued_at
 
 
-def test_dispatch_of_what_using_returns():
-    made = tasks.answer.using(priority=3, queue_name="x", max_attempts=2, dedup="d")
+def test_dispatch_applies_options_from_using():
+    django_task = tasks.answer.using(
+        priority=3, queue_name="x", max_attempts=2, dedup="d"
+    )
     [(job, _), (other, _)] = Job.objects.dispatch_many(
-        [JobSpec(made), JobSpec("tests.support.tasks.django_tasks.answer")]
+        [JobSpec(django_task), JobSpec("tests.support.tasks.django_tasks.answer")]
     )
     assert (job.priority, job.queue, job.max_attempts, job.dedup_id) == (3, "x", 2, "d")
     assert (other.priority, other.queue) == (0, "default")
@@ -324,27 +345,27 @@ def test_dispatch_of_what_using_returns():
 @pytest.mark.parametrize(
     "given", [{"priority": 3}, {"queue_name": "x"}, {"max_attempts": 2}, {"dedup": "d"}]
 )
-def test_a_schedule_does_not_drop_the_options_of_using(given):
+def test_schedule_rejects_task_with_using_options(given):
     with pytest.raises(TypeError, match="Pass the task itself"):
         Schedule.objects.put("s", tasks.answer.using(**given), every(hours=1))
     assert not Schedule.objects.exists()
     assert Schedule.objects.put("s", tasks.answer, every(hours=1)).state == "active"
 
 
-def test_results_of_the_packages_own_tasks():
-    """Whatever Django would not allow of the function: the job is there."""
+def test_get_result_for_leasequeue_task():
+    """An existing job has a result even if Django would reject its function."""
 
     def inner():
         pass
 
-    with temporary_task(inner, name="toy.inner", takes_context=False) as made:
-        pk = made.using(queue="anything").dispatch().job.pk
+    with temporary_task(inner, name="toy.inner", takes_context=False) as django_task:
+        pk = django_task.using(queue="anything").dispatch().job.pk
         result = default_task_backend.get_result(str(pk))
         assert result.task.func is inner
         assert result.task.queue_name == "anything"
 
 
-def test_the_context_of_the_packages_own_tasks_has_no_result():
+def test_leasequeue_task_context_has_no_task_result():
     from tests.support.task_runs import claimed, context_of
 
     context = context_of(claimed(id=7))
@@ -352,13 +373,15 @@ def test_the_context_of_the_packages_own_tasks_has_no_result():
     assert len({context, context_of(claimed(id=7))}) == 2
 
 
-# --- Elsewhere
+# --- Other databases, time zones and dependencies
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_the_database_that_the_options_name(settings):
+def test_database_option_selects_alias(settings):
     options = {"database": "other"}
-    settings.TASKS = {"default": {"BACKEND": OURS, "QUEUES": [], "OPTIONS": options}}
+    settings.TASKS = {
+        "default": {"BACKEND": LEASEQUEUE_BACKEND, "QUEUES": [], "OPTIONS": options}
+    }
     result = tasks.answer.enqueue()
     assert Job.objects.using("other").get().pk == int(result.id)
     assert not Job.objects.using("default").exists()
@@ -368,18 +391,18 @@ def test_the_database_that_the_options_name(settings):
 @pytest.mark.skipif(
     connections["default"].vendor != "sqlite", reason="the same on every database"
 )
-def test_naive_times(settings):
-    """Where USE_TZ is off, times are those of TIME_ZONE, as of Django's own fields."""
+def test_naive_datetimes_without_use_tz(settings):
+    """With USE_TZ off, datetimes are naive and in TIME_ZONE, as for Django's fields."""
     settings.USE_TZ = False
     later = datetime(2049, 7, 1, 12)  # noqa: DTZ001
     result = tasks.answer.using(run_after=later).enqueue()
     assert result.enqueued_at.tzinfo is None
-    found = tasks.answer.get_result(result.id)
-    assert (found.task.run_after, found) == (later, result)
+    fetched = tasks.answer.get_result(result.id)
+    assert (fetched.task.run_after, fetched) == (later, result)
 
 
 @pytest.mark.django_db
-def test_a_task_follows_the_result_of_another(module):
+def test_after_accepts_task_results(module):
     exec("def collect(context):\n    return context.results()\n", vars(module))
     work, collect = task(module.work), task(takes_context=True)(module.collect)
     after = [work.enqueue(), JobFactory(failed=True)]

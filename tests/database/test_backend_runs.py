@@ -1,4 +1,4 @@
-"""Jobs of Django's tasks, run by this package's worker, beside jobs of its own tasks."""
+"""Tests for running django.tasks tasks in this package's worker."""
 
 import contextlib
 import copy
@@ -45,7 +45,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.fixture(autouse=True)
-def configured(settings):
+def backend_settings(settings):
     settings.LEASEQUEUE = tasks.SETTINGS
 
 
@@ -55,15 +55,15 @@ def drain():
 
 
 def run(result):
-    """Have the job of a result run here, and return the result as it is then."""
+    """Run the result's job in this process and return the refreshed result."""
     run_job(int(result.id))
     result.refresh()
     return result
 
 
 @pytest.fixture
-def told():
-    """What the three signals tell: (signal, id, status, what else was seen)."""
+def sent_signals():
+    """Record Django's task signals as (signal name, task result, thread name)."""
     seen = []
 
     def receiver(name):
@@ -86,11 +86,11 @@ def told():
         signal.disconnect(receivers[name])
 
 
-# --- What becomes of a task
+# --- Task outcomes
 
 
-def test_tasks_of_both_decorators_in_one_worker():
-    """Plain and async, enqueued and dispatched, in whatever order."""
+def test_one_worker_runs_django_and_leasequeue_tasks():
+    """Sync and async tasks both run, whether they were enqueued or dispatched."""
     results = [tasks.answer.enqueue(), tasks.answer_soon.enqueue()]
     results += [tasks.take_all.enqueue(1, two=3), tasks.take_all_soon.enqueue()]
     sent = tasks.send_mail.enqueue("ann@example.com")
@@ -113,8 +113,8 @@ def test_tasks_of_both_decorators_in_one_worker():
 
 
 @pytest.mark.parametrize("kind", ["ValueError", "SystemExit", "KeyboardInterrupt"])
-def test_errors(kind):
-    """Also those that would end a process: the worker goes on."""
+def test_exception_fails_result(kind):
+    """Even SystemExit and KeyboardInterrupt fail only the job, not the worker."""
     result = run(tasks.fail.enqueue(kind))
     assert (result.status, result.is_finished) == ("FAILED", True)
     with pytest.raises(ValueError, match="failed"):
@@ -127,14 +127,14 @@ def test_errors(kind):
     assert result.args == [kind]
 
 
-def test_an_error_that_holds_another():
+def test_nested_exception():
     result = run(tasks.fail.enqueue("nested"))
     assert result._return_value is None
     assert result.errors[0].exception_class is ValueError
     assert result.errors[0].traceback.endswith("ValueError: as asked\n")
 
 
-def test_a_task_that_leaves_its_process():
+def test_task_calling_exit_does_not_stop_worker():
     result, other = tasks.leave.enqueue(1), tasks.answer.enqueue()
     drain()
     result.refresh()
@@ -142,8 +142,11 @@ def test_a_task_that_leaves_its_process():
     assert (result.status, other.status) == ("FAILED", "SUCCESSFUL")
 
 
-def test_return_values_that_are_no_json():
-    """As with Django's own backends; not run again, for it would return the same."""
+def test_non_json_return_value_fails_without_retry():
+    """A non-JSON return value fails the job, as with Django's built-in backends.
+
+    The job isn't retried, because the task would return the same value again.
+    """
     result = run(tasks.give_function.using(max_attempts=3).enqueue())
     assert (result.status, result._return_value) == ("FAILED", None)
     [error] = result.errors
@@ -152,8 +155,8 @@ def test_return_values_that_are_no_json():
     assert "Unsupported type" in error.traceback
 
 
-def test_return_values_and_arguments_become_json():
-    """Tuples, bytes and subclasses, as Django's own backends take them."""
+def test_return_values_and_arguments_are_normalized_to_json():
+    """Tuples, bytes and subclasses are converted as by Django's built-in backends."""
     assert run(tasks.give_tuple.enqueue()).return_value == [1, "two", {"three": [3]}]
     word = type("Word", (str,), {})("word")
     result = tasks.give_back.enqueue((word, b"two", True, None))
@@ -164,7 +167,7 @@ def test_return_values_and_arguments_become_json():
 # --- Context
 
 
-def test_the_context():
+def test_context_attributes():
     result = run(tasks.tell_context.using(meta={"by": 1}).enqueue(1))
     assert result.return_value == {
         "is_context": True,
@@ -178,7 +181,7 @@ def test_the_context():
     assert run(result := tasks.own_id.enqueue()).return_value == result.id
 
 
-def test_the_context_of_a_coroutine():
+def test_context_in_async_task():
     result = run(tasks.tell_context_soon.enqueue())
     assert result.return_value == [result.id, 1]
 
@@ -186,14 +189,16 @@ def test_the_context_of_a_coroutine():
 # --- Signals
 
 
-def test_signals_of_a_success(told):
+def test_signals_for_successful_task(sent_signals):
     result = tasks.give_back.enqueue("x")
     tasks.answer_soon.enqueue()
     drain()
-    names = [name for name, seen, _ in told if seen.id == result.id]
+    names = [name for name, seen, _ in sent_signals if seen.id == result.id]
     assert names == ["enqueued", "started", "finished"]
-    assert sorted(name for name, *_ in told) == sorted(names * 2)
-    enqueued, started, finished = (one for _, one, _ in told if one.id == result.id)
+    assert sorted(name for name, *_ in sent_signals) == sorted(names * 2)
+    enqueued, started, finished = (
+        task_result for _, task_result, _ in sent_signals if task_result.id == result.id
+    )
     assert [enqueued.status, started.status, finished.status] == [
         "READY",
         "RUNNING",
@@ -201,37 +206,42 @@ def test_signals_of_a_success(told):
     ]
     assert finished.return_value == "x"
     result.refresh()
-    # Read here from the row, as a receiver would.
+    # The result sent with the signal matches the one read from the row.
     assert finished.task == result.task
     assert finished.finished_at == result.finished_at
     assert finished.worker_ids == result.worker_ids
     assert (finished.args, finished.errors) == (["x"], [])
 
 
-def test_task_finished_is_sent_for_the_last_failure_only(told):
+def test_task_finished_is_sent_for_the_last_failure_only(sent_signals):
     result = tasks.fail.using(max_attempts=2).enqueue()
     run(result)
     assert (result.status, len(result.errors)) == ("READY", 1)
     run(result)
-    assert [name for name, *_ in told] == ["enqueued", "started", "started", "finished"]
-    _, finished, _ = told[-1]
+    assert [name for name, *_ in sent_signals] == [
+        "enqueued",
+        "started",
+        "started",
+        "finished",
+    ]
+    _, finished, _ = sent_signals[-1]
     assert finished.status == "FAILED"
     assert len(finished.errors) == len(result.errors) == 2
 
 
-def test_task_finished_of_a_job_that_is_removed_at_once(told, settings):
-    """What the row can't tell any more is what the worker knows."""
+def test_task_finished_is_sent_for_immediately_deleted_job(sent_signals, settings):
+    """The row is gone, so the result is built from the worker's own data."""
     settings.LEASEQUEUE = {**tasks.SETTINGS, "RETENTION": {"succeeded": 0}}
     result = tasks.answer.enqueue()
     drain()
     assert not Job.objects.exists()
-    _, finished, _ = told[-1]
+    _, finished, _ = sent_signals[-1]
     assert (finished.id, finished.return_value) == (result.id, 42)
     assert finished.started_at <= finished.finished_at
     assert finished.attempts == 1
 
 
-def test_an_error_of_a_receiver_changes_nothing(caplog):
+def test_receiver_error_does_not_affect_job(caplog):
     def receive(task_result, **kwargs):
         raise OSError("as asked")
 
@@ -243,12 +253,14 @@ def test_an_error_of_a_receiver_changes_nothing(caplog):
         for signal in (task_started, task_finished):
             signal.disconnect(receive)
     assert result.return_value == 42
-    told = [record.signal for record in caplog.records if hasattr(record, "signal")]
-    assert told == ["task_started", "task_finished"]
+    logged_signals = [
+        record.signal for record in caplog.records if hasattr(record, "signal")
+    ]
+    assert logged_signals == ["task_started", "task_finished"]
 
 
-def test_an_error_of_a_receiver_of_task_enqueued_is_the_callers():
-    """As with Django's own backends; the job is stored."""
+def test_task_enqueued_receiver_error_propagates_to_caller():
+    """The error propagates as with Django's built-in backends, and the job is stored."""
 
     def receive(task_result, **kwargs):
         raise OSError("as asked")
@@ -262,49 +274,62 @@ def test_an_error_of_a_receiver_of_task_enqueued_is_the_callers():
     assert Job.objects.count() == 1
 
 
-def test_what_is_logged(caplog):
+def test_django_tasks_logging(caplog):
     caplog.set_level("DEBUG", "django.tasks")
     good, bad = tasks.answer.enqueue(), tasks.fail.enqueue()
     drain()
     lines = [record for record in caplog.records if record.name == "django.tasks"]
     for result, last in [(good, "SUCCESSFUL"), (bad, "FAILED")]:
-        mine = [one for one in lines if f"id={result.id} " in one.getMessage()]
-        assert ["enqueued" in mine[0].getMessage(), len(mine)] == [True, 3]
-        assert "state=RUNNING" in mine[1].getMessage()
-        assert f"state={last}" in mine[2].getMessage()
-    *_, good_end = (one for one in lines if "SUCCESSFUL" in one.getMessage())
-    *_, bad_end = (one for one in lines if "FAILED" in one.getMessage())
+        job_records = [
+            log_record
+            for log_record in lines
+            if f"id={result.id} " in log_record.getMessage()
+        ]
+        assert ["enqueued" in job_records[0].getMessage(), len(job_records)] == [
+            True,
+            3,
+        ]
+        assert "state=RUNNING" in job_records[1].getMessage()
+        assert f"state={last}" in job_records[2].getMessage()
+    *_, good_end = (
+        log_record for log_record in lines if "SUCCESSFUL" in log_record.getMessage()
+    )
+    *_, bad_end = (
+        log_record for log_record in lines if "FAILED" in log_record.getMessage()
+    )
     assert (good_end.exc_info, good_end.levelname) == (None, "INFO")
     assert bad_end.levelname == "ERROR"
     assert bad_end.exc_info[0] is JobFailed and "as asked" in caplog.text
-    # With the task's own frames, by which trackers tell failures apart.
+    # The logged error includes the task's frames, which error trackers use to group failures.
     cause = bad_end.exc_info[1].__cause__
     assert traceback.extract_tb(cause.__traceback__)[-1].name == "fail"
 
 
-def test_an_atomic_task(told, settings, monkeypatch):
-    """Its writes and its success commit together; signals are sent as of any other."""
+def test_atomic_task(sent_signals, settings, monkeypatch):
+    """An atomic task's writes commit with its success, and signals are sent as usual."""
     monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
     options = {"atomic": True, "timeout": 60}
     settings.TASKS = {
-        "default": {"BACKEND": tasks_path(LeaseQueueBackend), "OPTIONS": options}
+        "default": {"BACKEND": dotted_path(LeaseQueueBackend), "OPTIONS": options}
     }
     effect = task(tasks.effect_of)
     good, bad = effect.enqueue("good"), effect.enqueue("bad")
     drain()
     assert list(Effect.objects.values_list("name", flat=True)) == ["good"]
-    ends = {seen.id: seen.status for name, seen, _ in told if name == "finished"}
+    ends = {
+        seen.id: seen.status for name, seen, _ in sent_signals if name == "finished"
+    }
     assert ends == {good.id: "SUCCESSFUL", bad.id: "FAILED"}
 
 
-def tasks_path(kind):
-    return f"{kind.__module__}.{kind.__qualname__}"
+def dotted_path(cls):
+    return f"{cls.__module__}.{cls.__qualname__}"
 
 
 # --- Statuses
 
 
-def test_a_cancelled_job_has_failed(told):
+def test_cancelled_job_has_failed_status(sent_signals):
     result = tasks.answer.enqueue()
     Job.objects.filter(pk=result.id).cancel()
     result.refresh()
@@ -314,7 +339,7 @@ def test_a_cancelled_job_has_failed(told):
     assert f"Job {result.id} was cancelled" in error.traceback
 
 
-def test_a_run_that_is_cancelled_is_told(told):
+def test_cancelled_run_sends_task_finished(sent_signals):
     errors = []
 
     def receive(task_result, **kwargs):
@@ -330,13 +355,15 @@ def test_a_run_that_is_cancelled_is_told(told):
     assert errors == [(JobWasCancelled, JobCancelled)]
 
 
-def test_a_task_that_cancels_its_own_job(told):
-    """Its reason is in the result of the row, and in that of the signal."""
+def test_task_cancels_own_job(sent_signals):
+    """The reason is in both the stored result and the result sent with the signal."""
     result = run(tasks.withdraw.enqueue("no such order"))
-    [seen] = [one for name, one, _ in told if name == "finished"]
-    for one in (result, seen):
-        assert one.status == "FAILED"
-        [error] = one.errors
+    [seen] = [
+        task_result for name, task_result, _ in sent_signals if name == "finished"
+    ]
+    for task_result in (result, seen):
+        assert task_result.status == "FAILED"
+        [error] = task_result.errors
         assert error.exception_class is JobCancelled
         assert error.traceback.endswith(
             f"Job {result.id} was cancelled: no such order\n"
@@ -356,8 +383,8 @@ def test_a_task_that_cancels_its_own_job(told):
     ],
     ids=str,
 )
-def test_every_status(state, status):
-    """Of a job of this package's own decorator, for which there is a result as well."""
+def test_job_state_maps_to_result_status(state, status):
+    """Jobs of this package's own @task decorator have a TaskResult too."""
     job = JobFactory(**state)
     result = default_task_backend.get_result(str(job.pk))
     assert result.status == status
@@ -365,8 +392,11 @@ def test_every_status(state, status):
     assert result.task.func is own.add.options.func
 
 
-def test_a_run_whose_worker_was_lost():
-    """Both workers are told, and the loss if it was seen; the attempt is the first."""
+def test_result_after_lost_worker():
+    """The result lists both workers and the recorded crash.
+
+    The task's context still reports the first attempt.
+    """
     result = tasks.tell_context.enqueue(1)
     [job] = claim()
     assert Job.objects.release(job.token, death="killed by SIGKILL", alone=True)
@@ -381,7 +411,7 @@ def test_a_run_whose_worker_was_lost():
     assert result.return_value["attempt"] is True
 
 
-def test_an_expired_lease_is_running_until_a_worker_claims_the_job():
+def test_job_with_expired_lease_is_running_until_reclaimed():
     result = tasks.answer.enqueue()
     claim()
     end_leases(Job.objects)
@@ -392,15 +422,15 @@ def test_an_expired_lease_is_running_until_a_worker_claims_the_job():
     assert (result.status, result.attempts) == ("SUCCESSFUL", 2)
 
 
-def test_a_list_of_workers_that_was_cut():
-    """Its oldest may be half a name."""
+def test_truncated_worker_ids():
+    """The oldest entry of a truncated list may be a partial name, so it's dropped."""
     job = JobFactory(worker_ids="0:1\n" + "host:123\n" * 444)
     assert len(job.worker_ids) == 4000
     result = default_task_backend.get_result(str(job.pk))
     assert set(result.worker_ids) == {"host:123"}
 
 
-def test_what_was_broken_by_hand_can_be_shown():
+def test_get_result_tolerates_corrupt_row():
     job = JobFactory()
     Job.objects.update(args="no list", errors=[1, {}])
     result = default_task_backend.get_result(str(job.pk))
@@ -408,7 +438,7 @@ def test_what_was_broken_by_hand_can_be_shown():
     assert [error.traceback for error in result.errors] == [""]
 
 
-# --- When, where
+# --- Scheduling, queues and transactions
 
 
 def test_run_after_and_priority():
@@ -434,7 +464,7 @@ def test_run_after_and_priority():
     assert [args[0] for args in claims] == ["c", "b", "a", "d"]
 
 
-def test_queues_of_the_worker():
+def test_worker_runs_only_selected_queues():
     mail, other = tasks.send_mail.enqueue("ann"), tasks.answer.enqueue()
     with contextlib.suppress(CommandError):
         call_command("runjobs", "--in-process", "--drain", "--queues=mail", verbosity=0)
@@ -444,7 +474,7 @@ def test_queues_of_the_worker():
 
 
 def test_in_a_transaction():
-    """A job is there at its commit and not before, and gone with a rollback."""
+    """An enqueued job is committed or rolled back with the caller's transaction."""
     with transaction.atomic():
         result = tasks.answer.enqueue()
         assert result.enqueued_at is not None
@@ -457,12 +487,12 @@ def test_in_a_transaction():
 
 
 @pytest.mark.parametrize("source", ["enqueue", "get_result", "pickle"])
-def test_a_refresh_does_not_show_another_job_with_the_id(source):
+def test_refresh_rejects_other_job_with_reused_id(source):
     result = tasks.give_back.enqueue("mine")
     if source == "get_result":
         result = tasks.give_back.get_result(result.id)
     elif source == "pickle":
-        result = copy.copy(result)  # by __getstate__(), as pickle does
+        result = copy.copy(result)  # uses __getstate__(), like pickle
     run_job(int(result.id))
     result.refresh()
     Job.objects.update(nonce=1, result="a stranger's")

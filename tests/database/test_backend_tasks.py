@@ -1,6 +1,6 @@
-"""django.tasks with this backend: what Django's own tests of its task API expect of one.
+"""Tests that this backend behaves as Django's own django.tasks tests expect.
 
-Which of those each test stands for is in tests/support/django_suite.py. They need no worker.
+tests/support/django_suite.py maps Django's tests to these. None of them needs a worker.
 """
 
 import dataclasses
@@ -30,37 +30,37 @@ from django_leasequeue.backend import LeaseQueueBackend, LeaseTask, results
 from django_leasequeue.models import Job
 from tests.support.tasks import django_tasks as tasks
 
-OURS = "django_leasequeue.backend.LeaseQueueBackend"
-IMMEDIATE = "django.tasks.backends.immediate.ImmediateBackend"
+LEASEQUEUE_BACKEND = "django_leasequeue.backend.LeaseQueueBackend"
+IMMEDIATE_BACKEND = "django.tasks.backends.immediate.ImmediateBackend"
 
 
 @pytest.fixture(autouse=True)
-def configured(settings):
+def backend_settings(settings):
     settings.LEASEQUEUE = tasks.SETTINGS
     settings.TASKS = {
-        "default": {"BACKEND": OURS, "QUEUES": ["default", "mail"]},
-        "anything": {"BACKEND": OURS, "QUEUES": []},
-        "immediate": {"BACKEND": IMMEDIATE, "QUEUES": []},
+        "default": {"BACKEND": LEASEQUEUE_BACKEND, "QUEUES": ["default", "mail"]},
+        "anything": {"BACKEND": LEASEQUEUE_BACKEND, "QUEUES": []},
+        "immediate": {"BACKEND": IMMEDIATE_BACKEND, "QUEUES": []},
         "missing": {"BACKEND": "no.such.Backend"},
     }
 
 
-def awaited(function, *args, **kwargs):
-    """Call a coroutine function and return what comes of it."""
+def call_async(function, *args, **kwargs):
+    """Call a coroutine function synchronously and return its result."""
     return async_to_sync(function)(*args, **kwargs)
 
 
-# --- The backend of a task
+# --- Backend selection
 
 
-def test_the_backend_is_ours():
+def test_default_backend_is_leasequeue():
     assert default_task_backend == task_backends["default"]
     assert isinstance(task_backends["default"], LeaseQueueBackend)
     assert default_task_backend.alias == "default"
     assert default_task_backend.options == {}
 
 
-def test_a_task_knows_its_backend():
+def test_task_get_backend():
     assert tasks.answer.backend == "default"
     assert isinstance(tasks.answer.get_backend(), LeaseQueueBackend)
     elsewhere = tasks.answer.using(backend="immediate")
@@ -70,27 +70,27 @@ def test_a_task_knows_its_backend():
 @pytest.mark.parametrize(
     ("alias", "why"), [("unknown", "unknown"), ("missing", "no.such.Backend")]
 )
-def test_a_backend_that_is_not_there(alias, why):
+def test_using_unknown_or_unimportable_backend(alias, why):
     with pytest.raises(InvalidTaskBackend, match=why):
         tasks.answer.using(backend=alias)
 
 
-def test_no_backends(settings):
+def test_enqueue_without_backends(settings):
     settings.TASKS = {}
     with pytest.raises(InvalidTaskBackend):
         tasks.answer.enqueue()
 
 
-def test_nothing_is_wrong_with_it():
+def test_backend_passes_checks():
     assert list(default_task_backend.check()) == []
 
 
-# --- Making tasks
+# --- Defining tasks
 
 
 @pytest.mark.parametrize("one", [tasks.take_all, tasks.take_all_soon, tasks.answer])
-def test_the_decorator_makes_tasks_of_ours(one):
-    """With and without parentheses, of plain and `async def` functions."""
+def test_decorator_returns_lease_task(one):
+    """The decorator works with and without parentheses, on sync and async functions."""
     assert isinstance(one, LeaseTask) and isinstance(one, Task)
 
 
@@ -101,8 +101,8 @@ def test_name_and_path():
         assert import_string(one.module_path) is one
 
 
-def test_functions_that_are_no_tasks():
-    """Of C, of a class, within another."""
+def test_only_module_level_functions_can_be_tasks():
+    """Built-in functions, methods and nested functions are rejected."""
 
     def inner():
         pass
@@ -112,24 +112,24 @@ def test_functions_that_are_no_tasks():
             task()(function)
 
 
-def test_the_context_needs_its_parameter():
+def test_takes_context_requires_parameter():
     with pytest.raises(InvalidTask, match="context"):
         task(takes_context=True)(tasks.answer.func)
 
 
 @pytest.mark.skipif(django.VERSION < (6, 1), reason="new in Django 6.1")
-def test_run_after_is_not_for_the_decorator():
+def test_decorator_rejects_run_after():
     with pytest.raises(TypeError, match="run_after"):
         task(run_after=timezone.now())(tasks.answer.func)
 
 
-def test_async_tasks_where_they_are_not_supported(monkeypatch):
+def test_async_task_is_rejected_if_unsupported(monkeypatch):
     monkeypatch.setattr(LeaseQueueBackend, "supports_async_task", False)
     with pytest.raises(InvalidTask, match="async"):
         default_task_backend.validate_task(tasks.answer_soon)
 
 
-def test_priorities_where_they_are_not_supported(monkeypatch):
+def test_priority_is_rejected_if_unsupported(monkeypatch):
     monkeypatch.setattr(LeaseQueueBackend, "supports_priority", False)
     with pytest.raises(InvalidTask, match="priority"):
         tasks.answer.using(priority=10)
@@ -138,7 +138,7 @@ def test_priorities_where_they_are_not_supported(monkeypatch):
 # --- using()
 
 
-def test_using_makes_another_task():
+def test_using_returns_copy():
     same = tasks.answer.using()
     assert same == tasks.answer
     assert same is not tasks.answer
@@ -148,7 +148,7 @@ def test_using_makes_another_task():
     ("name", "usual", "value"),
     [("priority", 0, 1), ("queue_name", "default", "mail"), ("run_after", None, "now")],
 )
-def test_using_changes_one_thing(name, usual, value):
+def test_using_does_not_modify_original_task(name, usual, value):
     value = timezone.now() if value == "now" else value
     assert getattr(tasks.answer, name) == usual
     changed = tasks.answer.using(**{name: value})
@@ -156,7 +156,7 @@ def test_using_changes_one_thing(name, usual, value):
     assert getattr(tasks.answer, name) == usual
 
 
-def test_using_of_using():
+def test_using_can_be_chained():
     now = timezone.now()
     later = tasks.answer.using(run_after=now)
     both = later.using(priority=10)
@@ -164,12 +164,12 @@ def test_using_of_using():
     assert later.priority == 0
 
 
-def test_run_after_needs_a_time_zone():
+def test_run_after_must_be_aware():
     with pytest.raises(InvalidTask, match="aware"):
         tasks.answer.using(run_after=datetime(2049, 1, 1))  # noqa: DTZ001
 
 
-def test_priorities():
+def test_priority_range():
     for wrong in (-101, 101, 3.1):
         with pytest.raises(InvalidTask, match="-100 and 100"):
             tasks.answer.using(priority=wrong)
@@ -177,7 +177,7 @@ def test_priorities():
         assert tasks.answer.using(priority=right).priority == right
 
 
-def test_queues_are_those_of_the_backend():
+def test_queue_name_is_validated_against_backend():
     with pytest.raises(InvalidTask, match="video"):
         tasks.answer.using(queue_name="video")
     free = tasks.answer.using(queue_name="video", backend="anything")
@@ -190,8 +190,8 @@ def test_queues_are_those_of_the_backend():
 def test_call_runs_the_function():
     assert tasks.answer.call() == 42
     assert tasks.answer_soon.call() == 42
-    assert awaited(tasks.answer.acall) == 42
-    assert awaited(tasks.answer_soon.acall) == 42
+    assert call_async(tasks.answer.acall) == 42
+    assert call_async(tasks.answer_soon.acall) == 42
 
 
 # --- Pickle
@@ -207,7 +207,7 @@ def test_pickled_tasks():
 
 @pytest.mark.skipif(django.VERSION < (6, 1), reason="new in Django 6.1")
 @pytest.mark.parametrize("path", ["no.such.module.task", "builtins.any"])
-def test_what_is_no_pickled_task(path):
+def test_unpickling_non_task_path_fails(path):
     with pytest.raises(ValueError, match=path):
         LeaseTask._reconstruct({"func": path})
 
@@ -226,14 +226,14 @@ def test_pickled_results():
 @pytest.mark.parametrize("one", [tasks.take_all, tasks.take_all_soon])
 @pytest.mark.parametrize("way", ["enqueue", "aenqueue"])
 def test_enqueue(one, way, django_assert_num_queries):
-    """A new result waits, and has what was enqueued; one statement stores it."""
+    """A new result is READY and has the enqueued arguments. One INSERT stores it."""
     if way == "enqueue":
         # MySQL needs a second statement to read `enqueued_at`.
         can_return = connection.features.can_return_columns_from_insert
         with django_assert_num_queries(1 if can_return else 2):
             result = one.enqueue(1, two=3)
     else:
-        result = awaited(one.aenqueue, 1, two=3)
+        result = call_async(one.aenqueue, 1, two=3)
     assert result.status == "READY"
     assert result.is_finished is False
     assert result.started_at is result.finished_at is result.last_attempted_at is None
@@ -249,8 +249,10 @@ def test_enqueue(one, way, django_assert_num_queries):
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
-def test_a_new_result_is_plain_data(settings, use_tz, django_assert_num_queries):
-    """It can be logged or pickled after a rollback has removed its job."""
+def test_new_result_needs_no_further_queries(
+    settings, use_tz, django_assert_num_queries
+):
+    """A result can be logged or pickled after a rollback has removed its job."""
     settings.USE_TZ = use_tz
     with transaction.atomic():
         result = tasks.answer.enqueue()
@@ -261,25 +263,25 @@ def test_a_new_result_is_plain_data(settings, use_tz, django_assert_num_queries)
         assert pickle.loads(pickle.dumps(result)).enqueued_at == stored.enqueued_at
 
 
-def test_a_new_job_that_is_removed_before_its_time_is_read():
+def test_enqueued_at_is_none_if_new_job_was_deleted():
     job = Job.objects.dispatch(tasks.answer.module_path).job
     vars(job).pop("created_at", None)  # as on MySQL
     Job.objects.all().delete()
     assert results.of_new(job, tasks.answer, "default").enqueued_at is None
 
 
-def test_a_task_with_context_is_enqueued_like_any_other():
+def test_enqueue_task_with_context():
     assert tasks.own_id.enqueue().status == "READY"
 
 
 @pytest.mark.parametrize("way", ["enqueue", "aenqueue"])
-def test_arguments_that_are_not_json(way):
+def test_non_json_arguments_are_rejected(way):
     told = r"take_all: args\[1\] is of type datetime: use value.isoformat\(\)"
     with pytest.raises(TypeError, match=told):
         if way == "enqueue":
             tasks.take_all.enqueue(1, timezone.now())
         else:
-            awaited(tasks.take_all.aenqueue, 1, timezone.now())
+            call_async(tasks.take_all.aenqueue, 1, timezone.now())
     assert not Job.objects.exists()
 
 
@@ -304,8 +306,8 @@ def test_arguments_that_are_not_json(way):
         ),
     ],
 )
-def test_where_in_an_argument_and_what_to_do(value, kind, told):
-    """By Django's own classes of errors."""
+def test_argument_error_gives_location_and_fix(value, kind, told):
+    """The exception classes are the same ones that Django raises."""
     with pytest.raises(kind, match=told) as caught:
         tasks.take_all.enqueue(one=value, two=("as", b"Django"))
     assert type(caught.value) is kind
@@ -316,14 +318,14 @@ def test_where_in_an_argument_and_what_to_do(value, kind, told):
 
 
 @pytest.mark.parametrize("way", ["enqueue", "aenqueue"])
-def test_a_task_is_validated_again_as_it_is_enqueued(settings, way):
+def test_task_is_revalidated_on_enqueue(settings, way):
     elsewhere = tasks.answer.using(queue_name="mail")
-    settings.TASKS = {"default": {"BACKEND": OURS, "QUEUES": ["other"]}}
+    settings.TASKS = {"default": {"BACKEND": LEASEQUEUE_BACKEND, "QUEUES": ["other"]}}
     with pytest.raises(InvalidTask, match="mail"):
         if way == "enqueue":
             elsewhere.enqueue()
         else:
-            awaited(elsewhere.aenqueue)
+            call_async(elsewhere.aenqueue)
 
 
 def test_enqueue_is_logged(caplog):
@@ -338,21 +340,21 @@ def test_enqueue_is_logged(caplog):
 
 
 @pytest.mark.parametrize("way", ["get_result", "aget_result"])
-def test_results_are_got(way, django_assert_num_queries):
-    """By the task and by the backend, in one statement."""
+def test_get_result_by_task_or_backend(way, django_assert_num_queries):
+    """Both the task and the backend fetch a result in one query."""
     given = tasks.answer.using(priority=5, queue_name="mail")
     result = given.enqueue()
-    for place in (tasks.answer, default_task_backend):
+    for source in (tasks.answer, default_task_backend):
         if way == "get_result":
             with django_assert_num_queries(1):
-                found = place.get_result(result.id)
+                fetched = source.get_result(result.id)
         else:
-            found = awaited(place.aget_result, result.id)
-        assert found == result
-        assert found.task == given
+            fetched = call_async(source.aget_result, result.id)
+        assert fetched == result
+        assert fetched.task == given
 
 
-def test_a_time_to_run_after_comes_back():
+def test_result_preserves_run_after():
     later = timezone.now() + timedelta(hours=1)
     result = tasks.answer.using(run_after=later).enqueue()
     assert tasks.answer.get_result(result.id).task.run_after == later
@@ -360,29 +362,41 @@ def test_a_time_to_run_after_comes_back():
 
 
 @pytest.mark.parametrize("way", ["get_result", "aget_result"])
-def test_results_of_another_task(way):
+def test_get_result_of_other_task_raises_mismatch(way):
     result = default_task_backend.enqueue(tasks.answer_soon, [], {})
     with pytest.raises(TaskResultMismatch, match="answer_soon"):
         if way == "get_result":
             tasks.answer.get_result(result.id)
         else:
-            awaited(tasks.answer.aget_result, result.id)
+            call_async(tasks.answer.aget_result, result.id)
 
 
-IMPOSSIBLE = ["123", "0", "-1", "01", " 1", "1_0", "٣", "", "x", "9" * 19, "9" * 40]
+INVALID_RESULT_IDS = [
+    "123",
+    "0",
+    "-1",
+    "01",
+    " 1",
+    "1_0",
+    "٣",
+    "",
+    "x",
+    "9" * 19,
+    "9" * 40,
+]
 
 
-@pytest.mark.parametrize("wrong", [*IMPOSSIBLE, 1, None, b"1", 1.5, [], "1\n"])
-def test_results_that_do_not_exist(wrong):
-    """Missing ones, and whatever no job's id can be."""
-    for place in (tasks.answer, default_task_backend):
+@pytest.mark.parametrize("wrong", [*INVALID_RESULT_IDS, 1, None, b"1", 1.5, [], "1\n"])
+def test_get_result_with_unknown_id(wrong):
+    """Missing ids and malformed ids both raise TaskResultDoesNotExist."""
+    for source in (tasks.answer, default_task_backend):
         with pytest.raises(TaskResultDoesNotExist):
-            place.get_result(wrong)
+            source.get_result(wrong)
     with pytest.raises(TaskResultDoesNotExist):
-        awaited(tasks.answer.aget_result, wrong)
+        call_async(tasks.answer.aget_result, wrong)
 
 
-def test_results_that_were_removed():
+def test_get_result_of_deleted_job():
     result = tasks.answer.enqueue()
     assert default_task_backend.get_result(result.id) == result
     Job.objects.all().delete()
@@ -392,17 +406,17 @@ def test_results_that_were_removed():
 
 
 @pytest.mark.parametrize("way", ["refresh", "arefresh"])
-def test_refresh_of_what_has_not_changed(way):
+def test_refresh_of_unchanged_result(way):
     result = tasks.answer.enqueue()
     before = dataclasses.asdict(result)
-    result.refresh() if way == "refresh" else awaited(result.arefresh)
+    result.refresh() if way == "refresh" else call_async(result.arefresh)
     assert dataclasses.asdict(result) == before
 
 
 # --- Errors
 
 
-def test_errors_whose_class_is_none():
+def test_invalid_exception_class_path():
     nothing = TaskError(exception_class_path="subprocess.run", traceback="")
     with pytest.raises(ValueError, match=r"subprocess\.run"):
         nothing.exception_class  # noqa: B018

@@ -1,4 +1,4 @@
-"""Callbacks and receivers of job_settled: called once an outcome is stored, and only then."""
+"""Tests that callbacks and job_settled receivers run only after an outcome is stored."""
 
 import sys
 import threading
@@ -26,13 +26,13 @@ from tests.support.workers import end_leases
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-# What was called, as (option, EndedRun, status of the row then).
-CALLED = []
+# Recorded callback calls, as (option name, EndedRun, job status at that time).
+CALLBACK_CALLS = []
 
 
 @pytest.fixture(autouse=True)
-def nothing_called_yet():
-    CALLED.clear()
+def clear_callback_calls():
+    CALLBACK_CALLS.clear()
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ def working():
 
 @pytest.fixture
 def errors(caplog):
-    """The lines of the worker's log that come with an exception, but for its jobs' own."""
+    """Return a function listing logged worker exceptions, other than job failures."""
     return lambda: [
         record.getMessage()
         for record in caplog.records
@@ -54,27 +54,30 @@ def errors(caplog):
     ]
 
 
-def noting(option):
+def recording_callback(option):
     def note(ended):
         status = Job.objects.filter(pk=ended.job_id).values_list("status", flat=True)
-        CALLED.append((option, ended, status.first()))
+        CALLBACK_CALLS.append((option, ended, status.first()))
 
     return note
 
 
 def by_path(ended):
-    noting("by path")(ended)
+    recording_callback("by path")(ended)
 
 
 async def by_coroutine(ended):
-    CALLED.append(("by coroutine", ended, (await Job.objects.aget()).status))
+    CALLBACK_CALLS.append(("by coroutine", ended, (await Job.objects.aget()).status))
 
 
-ALL = {option: noting(option) for option in ("on_success", "on_failure", "on_retry")}
+ALL_CALLBACKS = {
+    option: recording_callback(option)
+    for option in ("on_success", "on_failure", "on_retry")
+}
 
 
 @contextmanager
-def receiving(*receivers):
+def connected_receivers(*receivers):
     for receiver in receivers:
         job_settled.connect(receiver)
     try:
@@ -84,17 +87,17 @@ def receiving(*receivers):
             job_settled.disconnect(receiver)
 
 
-def done(working):
-    """Wait until nothing is to be called any more, and return what was."""
+def wait_for_callbacks(working):
+    """Wait until all runs and callbacks have finished, and return the recorded calls."""
     eventually(lambda: not len(working.running))
-    return CALLED
+    return CALLBACK_CALLS
 
 
-def give(value):
+def echo(value):
     return value
 
 
-async def give_soon(value):
+async def async_echo(value):
     return value
 
 
@@ -102,27 +105,27 @@ def fail(value):
     raise ValueError(value)
 
 
-async def fail_soon(value):
+async def async_fail(value):
     raise ValueError(value)
 
 
-KINDS = pytest.mark.parametrize(
+for_each_task_type = pytest.mark.parametrize(
     ("good", "bad", "given"),
     [
-        (give, fail, {}),
-        (give_soon, fail_soon, {}),
-        (give, fail, {"atomic": True, "timeout": 60}),
+        (echo, fail, {}),
+        (async_echo, async_fail, {}),
+        (echo, fail, {"atomic": True, "timeout": 60}),
     ],
     ids=["plain", "async", "atomic"],
 )
 
 
-@KINDS
+@for_each_task_type
 def test_on_success(working, good, bad, given):
-    with temporary_task(good, name="toy.good", **ALL, **given) as task:
+    with temporary_task(good, name="toy.good", **ALL_CALLBACKS, **given) as task:
         job = task.using(meta={"by": 3}).dispatch("x").job
         working.start_all()
-        [(option, ended, status)] = done(working)
+        [(option, ended, status)] = wait_for_callbacks(working)
     assert (option, status) == ("on_success", Status.SUCCEEDED)
     assert (ended.job_id, ended.task, ended.queue) == (job.pk, "toy.good", "default")
     assert (ended.args, ended.kwargs, ended.meta) == (["x"], {}, {"by": 3})
@@ -130,15 +133,15 @@ def test_on_success(working, good, bad, given):
     assert (ended.result, ended.error, ended.retry_in) == ("x", None, None)
 
 
-@KINDS
+@for_each_task_type
 def test_on_retry_then_on_failure(working, good, bad, given):
     given = {"max_attempts": 2, "backoff": Fixed(0, jitter=0), **given}
-    with temporary_task(bad, name="toy.bad", **ALL, **given) as task:
+    with temporary_task(bad, name="toy.bad", **ALL_CALLBACKS, **given) as task:
         job = task.dispatch("first").job
         working.start_all()
         eventually(lambda: not len(working.running))
         working.start_all()
-        called = done(working)
+        called = wait_for_callbacks(working)
     retry, failure = called
     assert [retry[0], failure[0]] == ["on_retry", "on_failure"]
     assert [retry[2], failure[2]] == [Status.PENDING, Status.FAILED]
@@ -149,112 +152,116 @@ def test_on_retry_then_on_failure(working, good, bad, given):
 
 
 @pytest.mark.parametrize("callback", [by_coroutine, f"{__name__}.by_path"])
-@pytest.mark.parametrize("function", [give, give_soon])
-def test_a_callback_may_be_a_coroutine_or_a_path(working, function, callback):
+@pytest.mark.parametrize("function", [echo, async_echo])
+def test_callback_may_be_coroutine_or_dotted_path(working, function, callback):
     with temporary_task(function, on_success=callback) as task:
         task.dispatch("x")
         working.start_all()
-        [(_, ended, status)] = done(working)
+        [(_, ended, status)] = wait_for_callbacks(working)
     assert (ended.result, status) == ("x", Status.SUCCEEDED)
 
 
-def test_091_none_is_called_for_what_is_no_outcome_of_theirs(working):
+def test_no_callback_for_snooze_or_cancel(working):
     def snooze(value):
         raise Snooze(60)
 
     def discarded(value):
         raise Retry(60)
 
-    with temporary_task(snooze, name="toy.snooze", **ALL) as task:
+    with temporary_task(snooze, name="toy.snooze", **ALL_CALLBACKS) as task:
         task.dispatch(1)
         working.start_all()
-        assert done(working) == []
-    # A retry that was cancelled meanwhile ends the job.
-    with temporary_task(discarded, name="toy.retry", max_attempts=9, **ALL) as task:
+        assert wait_for_callbacks(working) == []
+    # A retry after a cancel request ends the job as cancelled.
+    with temporary_task(
+        discarded, name="toy.retry", max_attempts=9, **ALL_CALLBACKS
+    ) as task:
         job = task.dispatch(1).job
         jobs = claim()
         Job.objects.filter(pk=job.pk).update(cancel_requested_at=DatabaseNow())
-        with receiving(settled := Settled()):
+        with connected_receivers(settled := SettledRecorder()):
             working.executor.start(jobs)
             assert working.word(job) == "cancelled"
-            assert done(working) == []
-    assert settled.heard == [(Job, job.pk, Cancelled())]
+            assert wait_for_callbacks(working) == []
+    assert settled.calls == [(Job, job.pk, Cancelled())]
     assert row(job)["status"] == Status.CANCELLED
 
 
-def test_091_none_is_called_for_a_run_that_a_deadlock_has_undone(working, monkeypatch):
-    """The job runs again, with as many attempts left as before."""
+def test_no_callback_for_run_rolled_back_by_deadlock(working, monkeypatch):
+    """The job runs again without using up an attempt."""
 
     def undone(attempt):
         raise deadlock()
 
     monkeypatch.setattr(atomic._Attempt, "_work", undone)
     with (
-        temporary_task(give, name="toy.atomic", atomic=True, timeout=60, **ALL) as task,
-        receiving(settled := Settled()),
+        temporary_task(
+            echo, name="toy.atomic", atomic=True, timeout=60, **ALL_CALLBACKS
+        ) as task,
+        connected_receivers(settled := SettledRecorder()),
     ):
         job = task.dispatch(1).job
         working.start_all()
         assert working.word(job) == "to be retried"
-        assert done(working) == []
-    [(_, _, outcome)] = settled.heard
+        assert wait_for_callbacks(working) == []
+    [(_, _, outcome)] = settled.calls
     assert (type(outcome), outcome.counted) == (RetryLater, False)
     assert (row(job)["status"], row(job)["attempts"]) == (Status.PENDING, 0)
 
 
-class Settled:
-    """A receiver of job_settled, and what it has heard."""
+class SettledRecorder:
+    """A job_settled receiver that records its calls."""
 
     def __init__(self):
-        self.heard = []
+        self.calls = []
 
     def __call__(self, sender, claimed, outcome, **kwargs):
-        self.heard.append((sender, claimed.id, outcome))
+        self.calls.append((sender, claimed.id, outcome))
 
 
 @pytest.mark.parametrize("given", [{}, {"atomic": True, "timeout": 60}])
-@pytest.mark.parametrize("function", [give, fail])
-def test_048_a_worker_that_lost_its_lease_calls_none(working, function, given):
-    """Neither callbacks nor receivers: another worker has the job, and calls them."""
-    with temporary_task(function, name="toy.any", **ALL, **given) as task:
+@pytest.mark.parametrize("function", [echo, fail])
+def test_worker_with_lost_lease_calls_no_callbacks(working, function, given):
+    """Only the worker that took over the job calls callbacks and receivers."""
+    with temporary_task(function, name="toy.any", **ALL_CALLBACKS, **given) as task:
         job = task.dispatch("x").job
         stale = claim()
         end_leases(Job.objects.all())
         [taken] = claim()
-        with receiving(settled := Settled()):
+        with connected_receivers(settled := SettledRecorder()):
             working.executor.start(stale)
             assert working.word(job) == "lost"
-            assert done(working) == settled.heard == []
+            assert wait_for_callbacks(working) == settled.calls == []
             working.executor.start([taken])
-            [(_, ended, _)] = done(working)
-    assert len(settled.heard) == 1
+            [(_, ended, _)] = wait_for_callbacks(working)
+    assert len(settled.calls) == 1
     assert ended.job_id == job.pk
 
 
-def test_062_the_worker_that_fails_a_poison_job_calls_on_failure(working):
-    with temporary_task(give, name="toy.poison", **ALL):
+def test_on_failure_is_called_for_poison_job(working):
+    with temporary_task(echo, name="toy.poison", **ALL_CALLBACKS):
         JobFactory(task="toy.poison", args=["x"], recoveries=99, lost_alone=99)
         working.start_all()
-        [(option, ended, status)] = done(working)
+        [(option, ended, status)] = wait_for_callbacks(working)
     assert (option, status) == ("on_failure", Status.FAILED)
     assert ended.error["exception_class"].endswith("WorkersLost")
 
 
-def test_jobs_that_cannot_be_called(working):
-    """Of an unknown task nothing is known to call; arguments may be none."""
-    with temporary_task(give, name="toy.give", **ALL):
+def test_callbacks_for_uncallable_jobs(working):
+    """An unknown task has no callbacks. Malformed arguments are passed as None."""
+    with temporary_task(echo, name="toy.give", **ALL_CALLBACKS):
         JobFactory(task="toy.give", args={"not": "a list"})
         JobFactory(task="renamed.task")
         working.start_all()
-        [(option, ended, _)] = done(working)
+        [(option, ended, _)] = wait_for_callbacks(working)
     assert (option, ended.args, ended.kwargs) == ("on_failure", None, {})
 
 
-def test_a_row_that_is_gone_is_told_of_all_the_same(working):
-    with temporary_task(give, name="toy.gone", retention=0, **ALL) as task:
+def test_callback_runs_for_deleted_job(working):
+    with temporary_task(echo, name="toy.gone", retention=0, **ALL_CALLBACKS) as task:
         task.dispatch("x")
         working.start_all()
-        [(option, ended, status)] = done(working)
+        [(option, ended, status)] = wait_for_callbacks(working)
     assert (option, ended.result, status) == ("on_success", "x", None)
     assert not Job.objects.exists()
 
@@ -262,7 +269,7 @@ def test_a_row_that_is_gone_is_told_of_all_the_same(working):
 # --- Errors
 
 
-def raising(error):
+def raising_callback(error):
     def callback(ended):
         transaction.atomic().__enter__()
         raise error
@@ -270,35 +277,35 @@ def raising(error):
     return callback
 
 
-async def leave_soon(ended):
+async def async_exit_callback(ended):
     sys.exit("enough")
 
 
-async def fail_later(ended):
+async def async_failing_callback(ended):
     raise ValueError("a failure")
 
 
 @pytest.mark.parametrize(
     ("callback", "kind"),
     [
-        (raising(ValueError("a failure")), "ValueError"),
-        (raising(SystemExit(3)), "SystemExit"),
-        (fail_later, "ValueError"),
-        (leave_soon, "RuntimeError"),
+        (raising_callback(ValueError("a failure")), "ValueError"),
+        (raising_callback(SystemExit(3)), "SystemExit"),
+        (async_failing_callback, "ValueError"),
+        (async_exit_callback, "RuntimeError"),
         ("surely_not_installed.tell", "ModuleNotFoundError"),
     ],
     ids=["error", "exit", "async", "async exit", "not there"],
 )
-def test_091_what_a_callback_raises_changes_nothing(working, callback, kind, errors):
-    options = dict.fromkeys(ALL, callback)
+def test_callback_exception_does_not_affect_job(working, callback, kind, errors):
+    options = dict.fromkeys(ALL_CALLBACKS, callback)
     with (
-        temporary_task(give, name="toy.good", **options) as good,
+        temporary_task(echo, name="toy.good", **options) as good,
         temporary_task(fail, **options) as bad,
     ):
         for _ in range(2):
             jobs = [good.dispatch("x").job, bad.dispatch("x").job]
             working.start_all()
-            done(working)
+            wait_for_callbacks(working)
             states = [row(job)["status"] for job in jobs]
             assert states == [Status.SUCCEEDED, Status.FAILED]
             assert row(jobs[0])["result"] == "x"
@@ -307,19 +314,19 @@ def test_091_what_a_callback_raises_changes_nothing(working, callback, kind, err
                 assert f"its callback {option} raised {kind};" in line
 
 
-def test_091_receivers_hear_of_what_is_stored_and_spoil_nothing(working, errors):
+def test_receiver_exception_does_not_affect_job_or_other_receivers(working, errors):
     def broken(**kwargs):
         transaction.atomic().__enter__()
         raise ValueError("in a receiver")
 
     with (
-        temporary_task(give, name="toy.give") as task,
-        receiving(broken, settled := Settled()),
+        temporary_task(echo, name="toy.give") as task,
+        connected_receivers(broken, settled := SettledRecorder()),
     ):
         first, second = (task.dispatch(n).job for n in (1, 2))
         working.start_all()
-        done(working)
-    assert sorted(settled.heard) == [
+        wait_for_callbacks(working)
+    assert sorted(settled.calls) == [
         (Job, first.pk, Succeeded("1")),
         (Job, second.pk, Succeeded("2")),
     ]
@@ -329,46 +336,49 @@ def test_091_receivers_hear_of_what_is_stored_and_spoil_nothing(working, errors)
         assert "in job_settled" in line and "raised ValueError" in line
 
 
-def test_a_receiver_that_ends_its_thread_ends_none(working, errors):
+def test_receiver_calling_exit_does_not_end_thread(working, errors):
     def leave(**kwargs):
         sys.exit("a receiver had enough")
 
-    with temporary_task(give, **ALL) as task, receiving(leave):
+    with temporary_task(echo, **ALL_CALLBACKS) as task, connected_receivers(leave):
         for n in range(3):
             task.dispatch(n)
             working.start_all()
             eventually(lambda: not len(working.running))
-    assert len(CALLED) == 3
+    assert len(CALLBACK_CALLS) == 3
     assert len(errors()) == 3
 
 
-# --- Slow ones
+# --- Slow callbacks
 
 
-class Held:
-    """A callback that waits until it is let go."""
+class BlockingCallback:
+    """A callback that blocks until the test releases it."""
 
     def __init__(self):
-        self.came, self.go = threading.Semaphore(0), threading.Event()
+        self.entered, self.proceed = threading.Semaphore(0), threading.Event()
 
     def __call__(self, ended):
-        self.came.release()
-        assert self.go.wait(60)
+        self.entered.release()
+        assert self.proceed.wait(60)
 
 
 @pytest.fixture
-def held():
-    held = Held()
+def blocking_callback():
+    held = BlockingCallback()
     yield held
-    held.go.set()
+    held.proceed.set()
 
 
-def test_a_slow_callback_holds_up_no_outcome(working, held):
-    """Nor the thread of the job; the run counts as unfinished, so that a stop waits."""
-    with temporary_task(give, on_success=held) as task:
+def test_slow_callback_does_not_delay_outcomes(working, blocking_callback):
+    """A slow callback blocks neither other outcomes nor the job's thread.
+
+    The run counts as unfinished meanwhile, so that a shutdown waits for it.
+    """
+    with temporary_task(echo, on_success=blocking_callback) as task:
         first = task.dispatch(1).job
         working.start_all()
-        assert held.came.acquire(timeout=60)
+        assert blocking_callback.entered.acquire(timeout=60)
         second = task.dispatch(2).job
         working.start_all()
         assert [working.word(job) for job in (first, second)] == ["succeeded"] * 2
@@ -376,79 +386,81 @@ def test_a_slow_callback_holds_up_no_outcome(working, held):
         assert len(working.running) == 2
         assert working.executor.room() >= 1
         before = len(working.wakes)
-        held.go.set()
-        done(working)
+        blocking_callback.proceed.set()
+        wait_for_callbacks(working)
         eventually(lambda: len(working.wakes) > before)
 
 
-def test_too_many_slow_callbacks_hold_up_claims(working, held, monkeypatch):
+def test_too_many_slow_callbacks_pause_claims(working, blocking_callback, monkeypatch):
     monkeypatch.setattr(callbacks, "_ENOUGH", 2)
-    with temporary_task(give, on_success=held) as task:
+    with temporary_task(echo, on_success=blocking_callback) as task:
         for n in range(2):
             task.dispatch(n)
         working.start_all()
         eventually(lambda: working.executor.room() == 0)
         before = len(working.wakes)
-        held.go.set()
-        done(working)
+        blocking_callback.proceed.set()
+        wait_for_callbacks(working)
         eventually(lambda: len(working.wakes) > before)
         assert working.executor.room() >= 1
 
 
-def test_each_thread_calls_one_at_a_time(held):
+def test_each_thread_runs_one_callback_at_a_time(blocking_callback):
     working = Working(threads=2)
-    with temporary_task(give, on_success=held) as task:
+    with temporary_task(echo, on_success=blocking_callback) as task:
         jobs = [task.dispatch(n).job for n in range(3)]
         working.start_all()
         assert [working.word(job) for job in jobs] == ["succeeded"] * 3
         for _ in range(2):
-            assert held.came.acquire(timeout=60)
-        assert not held.came.acquire(blocking=False)
-        held.go.set()
-        assert held.came.acquire(timeout=60)
-        done(working)
+            assert blocking_callback.entered.acquire(timeout=60)
+        assert not blocking_callback.entered.acquire(blocking=False)
+        blocking_callback.proceed.set()
+        assert blocking_callback.entered.acquire(timeout=60)
+        wait_for_callbacks(working)
     working.executor.close(60, 0)
 
 
-def test_a_stop_says_which_callbacks_it_cuts_off(held, caplog, monkeypatch):
+def test_shutdown_logs_skipped_and_unfinished_callbacks(
+    blocking_callback, caplog, monkeypatch
+):
     monkeypatch.setattr("django_leasequeue.worker.child.executor._CALLING", 0.01)
     working = Working()
-    with temporary_task(give, on_success=held) as task:
+    with temporary_task(echo, on_success=blocking_callback) as task:
         first, second = (task.dispatch(n).job for n in range(2))
         working.start_all()
         assert [working.word(job) for job in (first, second)] == ["succeeded"] * 2
-        assert held.came.acquire(timeout=60)
+        assert blocking_callback.entered.acquire(timeout=60)
         working.stop.request(Level.GRACEFUL, "the test says so")
         assert working.executor.abandon(give_back=True) == 0
         assert working.executor.close(60, 0) == 1
-    told = [r.getMessage() for r in caplog.records if "callbacks" in r.getMessage()]
-    assert told == [
+    messages = [r.getMessage() for r in caplog.records if "callbacks" in r.getMessage()]
+    assert messages == [
         f"The worker is stopping, so callbacks are not called (job {second.pk}).",
         f"The worker is stopping, and callbacks did not finish in time (job {first.pk}).",
     ]
-    # What is late ends all the same, once it may.
-    held.go.set()
+    # The late callback still finishes once it's unblocked.
+    blocking_callback.proceed.set()
     for thread in working.executor._callbacks.threads:
         thread.join(60)
         assert not thread.is_alive()
-    assert not held.came.acquire(blocking=False)
+    assert not blocking_callback.entered.acquire(blocking=False)
 
 
-# --- A machine that has no more threads
+# --- Threads can't be started
 
 
 @pytest.fixture
-def no_threads(monkeypatch):
-    """Let this process start only so many threads for callbacks: `no_threads(left)`."""
+def limit_threads(monkeypatch):
+    """Return a function that limits how many callback threads can be started."""
     ends, start = [], threading.Thread.start
     monkeypatch.setattr(threads.os, "_exit", ends.append)
 
-    def from_now_on(left):
+    def from_now_on(max_threads):
         started = []
 
         def refuse(thread):
             if thread.name.startswith("leasequeue-callbacks"):
-                if len(started) >= left:
+                if len(started) >= max_threads:
                     raise RuntimeError("can't start new thread")
                 started.append(thread)
             start(thread)
@@ -459,34 +471,36 @@ def no_threads(monkeypatch):
     assert ends == []
 
 
-def test_without_a_thread_none_are_called_and_it_says_so(working, no_threads, caplog):
-    """What stores the outcomes goes on."""
-    no_threads(0)
-    with temporary_task(give, **ALL) as task:
+def test_callbacks_are_skipped_and_logged_without_thread(
+    working, limit_threads, caplog
+):
+    """Outcomes are still stored when no callback thread can be started."""
+    limit_threads(0)
+    with temporary_task(echo, **ALL_CALLBACKS) as task:
         for n in range(2):
             job = task.dispatch(n).job
             working.start_all()
             assert working.word(job) == "succeeded"
-            assert done(working) == []
+            assert wait_for_callbacks(working) == []
             text = f"so callbacks are not called (job {job.pk})."
             assert text in caplog.text
         assert working.executor.room() >= 1
-        no_threads(1)
+        limit_threads(1)
         task.dispatch("now")
         working.start_all()
-        [(_, ended, _)] = done(working)
+        [(_, ended, _)] = wait_for_callbacks(working)
     assert ended.args == ["now"]
 
 
-def test_with_one_thread_less_the_others_call_all(no_threads, held):
-    no_threads(1)
+def test_remaining_threads_run_all_callbacks(limit_threads, blocking_callback):
+    limit_threads(1)
     working = Working(threads=2)
-    with temporary_task(give, on_success=held) as task:
+    with temporary_task(echo, on_success=blocking_callback) as task:
         for n in range(2):
             task.dispatch(n)
         working.start_all()
-        assert held.came.acquire(timeout=60)
-        held.go.set()
-        assert held.came.acquire(timeout=60)
-        done(working)
+        assert blocking_callback.entered.acquire(timeout=60)
+        blocking_callback.proceed.set()
+        assert blocking_callback.entered.acquire(timeout=60)
+        wait_for_callbacks(working)
     assert working.executor.close(60, 0) == 0

@@ -1,4 +1,8 @@
-"""Cancel: pending jobs at once, running ones by request, finished ones never."""
+"""Tests for cancelling jobs.
+
+A pending job is cancelled immediately, a running job gets a cancel request, and a
+finished job is unchanged.
+"""
 
 from datetime import timedelta
 from uuid import uuid4
@@ -25,27 +29,27 @@ def claim_one():
 
 
 @pytest.fixture
-def asked(django_capture_on_commit_callbacks):
-    """A running job that was asked to stop."""
+def cancel_requested_job(django_capture_on_commit_callbacks):
+    """Return a running job whose cancellation was requested."""
     JobFactory()
     job = claim_one()
     with django_capture_on_commit_callbacks(execute=True):
-        done = Job.objects.filter(pk=job.id).cancel()
-    assert done.requested == {job.id}
+        result = Job.objects.filter(pk=job.id).cancel()
+    assert result.requested == {job.id}
     return job
 
 
-def test_pending_job_is_cancelled_at_once():
+def test_pending_job_is_cancelled_immediately():
     job = JobFactory()
-    done = Job.objects.filter(pk=job.pk).cancel()
+    result = Job.objects.filter(pk=job.pk).cancel()
     job.refresh_from_db()
-    assert done.cancelled == {job.pk}
+    assert result.cancelled == {job.pk}
     assert job.status == Status.CANCELLED
     assert job.finished_at is not None
 
 
-def test_one_job_by_its_instance(django_capture_on_commit_callbacks):
-    """The instance is then as the row is; what has ended stays as it is."""
+def test_cancel_job_instance(django_capture_on_commit_callbacks):
+    """Job.cancel() updates the instance to match the row and skips finished jobs."""
     job, ended, other = JobFactory(), JobFactory(succeeded=True), JobFactory()
     assert job.cancel() is True
     assert (job.status, job.is_final) == (Status.CANCELLED, True)
@@ -65,7 +69,7 @@ def test_one_job_by_its_instance(django_capture_on_commit_callbacks):
     assert other.pk == pk
 
 
-def test_pending_job_gives_up_its_dedup_id():
+def test_cancel_pending_job_releases_dedup_id():
     job = add.using(dedup="k").dispatch(1, 2).job
     Job.objects.filter(pk=job.pk).cancel()
     again = add.using(dedup="k").dispatch(1, 2)
@@ -75,23 +79,23 @@ def test_pending_job_gives_up_its_dedup_id():
 
 
 @pytest.mark.parametrize("state", ["succeeded", "failed", "cancelled"])
-def test_finished_job_stays_as_it_is(state):
+def test_finished_job_is_unchanged(state):
     job = JobFactory(**{state: True})
     before = Job.objects.filter(pk=job.pk).values().get()
-    done = Job.objects.filter(pk=job.pk).cancel()
-    assert done.unchanged == {job.pk}
+    result = Job.objects.filter(pk=job.pk).cancel()
+    assert result.unchanged == {job.pk}
     assert Job.objects.filter(pk=job.pk).values().get() == before
 
 
-def test_running_job_is_only_asked(asked):
-    job = Job.objects.get(pk=asked.id)
+def test_cancel_running_job_sets_cancel_requested(cancel_requested_job):
+    job = Job.objects.get(pk=cancel_requested_job.id)
     assert job.status == Status.RUNNING
-    assert job.processing_token == asked.token
+    assert job.processing_token == cancel_requested_job.token
     assert job.cancel_requested_at is not None
 
 
-def test_request_is_written_when_the_caller_commits(django_capture_on_commit_callbacks):
-    """A slow caller must not hold the row of a running job."""
+def test_cancel_request_is_written_on_commit(django_capture_on_commit_callbacks):
+    """A slow caller must not keep a running job's row locked."""
     job = JobFactory(leased=True)
     with django_capture_on_commit_callbacks() as callbacks, transaction.atomic():
         Job.objects.filter(pk=job.pk).cancel()
@@ -108,22 +112,22 @@ def test_request_is_written_when_the_caller_commits(django_capture_on_commit_cal
     [RetryLater(timedelta(0), ERROR), Snoozed(timedelta(0)), Released()],
     ids=lambda outcome: type(outcome).__name__,
 )
-def test_asked_job_does_not_go_back_to_pending(asked, outcome):
-    Job.objects.settle([(asked, outcome)])
-    job = Job.objects.get(pk=asked.id)
+def test_cancel_requested_job_does_not_return_to_pending(cancel_requested_job, outcome):
+    Job.objects.settle([(cancel_requested_job, outcome)])
+    job = Job.objects.get(pk=cancel_requested_job.id)
     assert job.status == Status.CANCELLED
     assert job.processing_token is None
     assert len(job.errors) == isinstance(outcome, RetryLater)
 
 
-def test_a_run_that_succeeds_keeps_its_outcome(asked):
-    Job.objects.settle([(asked, Succeeded("3"))])
-    assert Job.objects.get(pk=asked.id).status == Status.SUCCEEDED
+def test_success_overrides_cancel_request(cancel_requested_job):
+    Job.objects.settle([(cancel_requested_job, Succeeded("3"))])
+    assert Job.objects.get(pk=cancel_requested_job.id).status == Status.SUCCEEDED
 
 
-def test_a_run_that_fails_for_good_is_cancelled_and_keeps_its_error(asked):
-    [settled] = Job.objects.settle([(asked, Failed(ERROR))])
-    job = Job.objects.get(pk=asked.id)
+def test_failure_after_cancel_request_is_cancelled_with_error(cancel_requested_job):
+    [settled] = Job.objects.settle([(cancel_requested_job, Failed(ERROR))])
+    job = Job.objects.get(pk=cancel_requested_job.id)
     assert (job.status, job.errors, settled.cancelled) == (
         Status.CANCELLED,
         [ERROR],
@@ -131,22 +135,22 @@ def test_a_run_that_fails_for_good_is_cancelled_and_keeps_its_error(asked):
     )
 
 
-def test_asked_job_is_not_recovered(asked):
+def test_cancel_requested_job_is_not_recovered(cancel_requested_job):
     Job.objects.update(processing_until=DatabaseNow(-1))
     claimed = Job.objects.claim(QueueSelection(), 10, uuid4(), "another").jobs
-    job = Job.objects.get(pk=asked.id)
+    job = Job.objects.get(pk=cancel_requested_job.id)
     assert claimed == []
     assert job.status == Status.CANCELLED
     assert "lease ended" in job.errors[-1]["message"]
 
 
-def test_asked_job_is_not_given_back(asked):
-    assert Job.objects.release(asked.token) == {asked.id}
-    assert Job.objects.get(pk=asked.id).status == Status.CANCELLED
+def test_releasing_cancel_requested_job_cancels_it(cancel_requested_job):
+    assert Job.objects.release(cancel_requested_job.token) == {cancel_requested_job.id}
+    assert Job.objects.get(pk=cancel_requested_job.id).status == Status.CANCELLED
 
 
-def test_cancel_is_a_verb_of_a_chosen_set_of_jobs():
-    """Job.objects.cancel() would be all jobs, by mistake."""
+def test_cancel_is_not_available_on_manager():
+    """Job.objects.cancel() would make it easy to cancel all jobs by mistake."""
     assert not hasattr(Job.objects, "cancel")
 
 
@@ -155,27 +159,27 @@ def test_cancel_is_a_verb_of_a_chosen_set_of_jobs():
     [{"pk__in": []}, {"group": "a"}, {"task": add.name}, {"queue": "mail"}],
     ids=["id", "group", "task", "queue"],
 )
-def test_what_is_chosen_and_nothing_else(chosen):
-    mine = JobFactory(group="a", task=add.name, queue="mail")
+def test_cancel_affects_only_filtered_jobs(chosen):
+    matching = JobFactory(group="a", task=add.name, queue="mail")
     other = JobFactory(group="b", task="tests.tasks.fail", queue="slow")
     if "pk__in" in chosen:
-        chosen = {"pk__in": [mine.pk]}
-    assert Job.objects.filter(**chosen).cancel().cancelled == {mine.pk}
+        chosen = {"pk__in": [matching.pk]}
+    assert Job.objects.filter(**chosen).cancel().cancelled == {matching.pk}
     other.refresh_from_db()
     assert other.status == Status.PENDING
 
 
-def test_in_async_code():
+def test_acancel():
     job = JobFactory()
-    done = async_to_sync(Job.objects.filter(pk=job.pk).acancel)()
-    assert done.cancelled == {job.pk}
+    result = async_to_sync(Job.objects.filter(pk=job.pk).acancel)()
+    assert result.cancelled == {job.pk}
 
 
 @pytest.mark.parametrize("again", [False, True], ids=["waits", "runs again"])
-def test_a_job_that_waits_again_before_it_is_asked(
+def test_job_retried_before_cancel_request_is_written(
     again, django_capture_on_commit_callbacks
 ):
-    """Its run has ended in a retry since it was seen running, and no run was asked."""
+    """The run ends in a retry between cancel() and the commit that writes the request."""
     JobFactory(max_attempts=3)
     job = claim_one()
     with django_capture_on_commit_callbacks() as callbacks:
@@ -190,8 +194,8 @@ def test_a_job_that_waits_again_before_it_is_asked(
     assert again is (after.cancel_requested_at is not None)
 
 
-def test_one_call_tells_each_kind_apart():
+def test_cancel_result_groups_jobs_by_outcome():
     pending, running = JobFactory(), JobFactory(leased=True)
     failed = JobFactory(failed=True)
-    done = Job.objects.all().cancel()
-    assert done == ({pending.pk}, {running.pk}, set(), {failed.pk}, set())
+    result = Job.objects.all().cancel()
+    assert result == ({pending.pk}, {running.pk}, set(), {failed.pk}, set())

@@ -1,4 +1,4 @@
-"""A job that cancels itself, by `raise Cancel(reason)`: what is stored, shown and called."""
+"""Tests for tasks that cancel their own job with `raise Cancel(reason)`."""
 
 import json
 import logging
@@ -32,8 +32,8 @@ async def withdraw_soon(context, reason):
     await context.astep("look", withdraw, reason)
 
 
-def cancelled(function=withdraw, reason=REASON, **options):
-    """Return a job that was run once and has cancelled itself, with nine attempts left."""
+def run_self_cancelling_job(function=withdraw, reason=REASON, **options):
+    """Return a job that cancelled itself on the first of ten allowed attempts."""
     with temporary_task(function, max_attempts=10, **options) as task:
         job = task.dispatch(reason).job
         assert run_job(job.pk) == "cancelled"
@@ -41,8 +41,8 @@ def cancelled(function=withdraw, reason=REASON, **options):
     return job
 
 
-def told(job):
-    """Return the last event of a job, and the only cause for which it does not run."""
+def last_event_and_cause(job):
+    """Return the job's last timeline event and the single cause from job.why()."""
     [cause] = job.why()
     return job.timeline()[-1], cause
 
@@ -57,12 +57,12 @@ def told(job):
     ],
     ids=["task", "atomic", "step", "astep"],
 )
-def test_it_ends_without_a_retry(function, options):
-    job = cancelled(function, **options)
+def test_cancel_ends_job_without_retry(function, options):
+    job = run_self_cancelling_job(function, **options)
     assert (job.status, job.attempts, job.errors) == (Status.CANCELLED, 0, [])
     assert job.finished_at is not None and job.cancel_requested_at is None
     assert claim() == []
-    event, cause = told(job)
+    event, cause = last_event_and_cause(job)
     assert event.kind is Kind.CANCELLED
     assert event.words == f"Cancelled by its own task: {REASON}"
     assert event.data == {"worker": job.worker, "reason": REASON}
@@ -71,40 +71,40 @@ def test_it_ends_without_a_retry(function, options):
 
 
 @pytest.mark.parametrize("reason", ["", "\n"])
-def test_without_a_reason(reason):
-    event, cause = told(cancelled(reason=reason))
+def test_cancel_without_reason(reason):
+    event, cause = last_event_and_cause(run_self_cancelling_job(reason=reason))
     assert event.words == "Cancelled by its own task."
     assert cause.sentence.startswith("Its own task cancelled it at ")
 
 
 @pytest.mark.parametrize("part", ["\U0001f600", "\0", "é\n"])
-def test_a_long_reason_leaves_room_for_other_events(part):
+def test_long_reason_is_truncated(part):
     def withdraw(reason):
         raise Cancel(part * 5000)
 
-    job = cancelled(withdraw)
-    event, cause = told(job)
+    job = run_self_cancelling_job(withdraw)
+    event, cause = last_event_and_cause(job)
     assert len(row(job)["events"]) < events.LONGEST / 2
     assert len(event.words) < 300 and len(cause.sentence) < 300
     assert event.data["reason"] in event.words + event.detail
 
 
-def test_a_reason_of_several_lines():
-    event, cause = told(cancelled(reason="One.\nTwo."))
+def test_multiline_reason():
+    event, cause = last_event_and_cause(run_self_cancelling_job(reason="One.\nTwo."))
     assert event.words.endswith(": One.…") and event.detail == "One.\nTwo."
     assert cause.sentence.endswith(": One.…")
 
 
-def test_retried_by_hand_it_is_a_job_like_any_other():
-    job = cancelled()
+def test_manual_retry_discards_reason():
+    job = run_self_cancelling_job()
     job.retry()
     job.cancel()
-    event, cause = told(job)
+    event, cause = last_event_and_cause(job)
     assert (event.words, cause.data.get("reason")) == ("Cancelled.", None)
 
 
-def test_a_run_that_was_asked_for_meanwhile_takes_place():
-    """Its round is a new one; that the last was cancelled, and why, is kept."""
+def test_requested_rerun_still_happens_after_cancel():
+    """The rerun starts a new round, and the timeline keeps the cancel and its reason."""
 
     def withdraw(reason):
         again = task.using(dedup=Dedup("k", rerun=True)).dispatch("again")
@@ -116,17 +116,17 @@ def test_a_run_that_was_asked_for_meanwhile_takes_place():
         run_job(job.pk)
     job.refresh_from_db()
     assert (job.status, job.round) == (Status.PENDING, 2)
-    [event] = [one for one in job.timeline() if one.kind is Kind.CANCELLED]
+    [event] = [entry for entry in job.timeline() if entry.kind is Kind.CANCELLED]
     assert event.data["reason"] == REASON
 
 
-def test_a_caller_that_waits_is_told_why():
+def test_wait_raises_with_reason():
     with pytest.raises(JobWasCancelled, match=REASON) as caught:
-        cancelled().wait(5)
+        run_self_cancelling_job().wait(5)
     assert caught.value.reason == REASON
 
 
-def test_jobs_that_are_alike_go_in_one_update():
+def test_jobs_with_same_reason_are_settled_in_one_update():
     with temporary_task(withdraw) as task:
         for number in range(4):
             task.dispatch(number)
@@ -139,32 +139,31 @@ def test_jobs_that_are_alike_go_in_one_update():
     assert reasons == ["one", "two", "one", None]
 
 
-def test_what_is_called():
-    """The signal, as for any cancel, and none of the callbacks."""
-    heard = []
+def test_cancel_sends_job_settled_but_calls_no_callbacks():
+    calls = []
 
     def receive(outcome, **kwargs):
-        heard.append(outcome)
+        calls.append(outcome)
 
-    options = dict.fromkeys(("on_success", "on_failure", "on_retry"), heard.append)
+    options = dict.fromkeys(("on_success", "on_failure", "on_retry"), calls.append)
     job_settled.connect(receive)
     try:
-        cancelled(**options)
+        run_self_cancelling_job(**options)
     finally:
         job_settled.disconnect(receive)
-    assert heard == [Cancelled(REASON)]
+    assert calls == [Cancelled(REASON)]
 
 
-def test_what_the_task_hides(caplog):
+def test_redacted_argument_is_hidden_in_reason(caplog):
     with caplog.at_level(logging.INFO, "django_leasequeue.worker"):
-        job = cancelled(reason="4111-1111 is lost", redact=["reason"])
-        other = cancelled(reason="4111-2222 is lost")
+        job = run_self_cancelling_job(reason="4111-1111 is lost", redact=["reason"])
+        other = run_self_cancelling_job(reason="4111-2222 is lost")
     assert "4111-1111" not in row(job)["events"] + caplog.text
     assert "by its own task: 4111-2222 is lost" in caplog.text
-    assert told(other)[0].data["reason"] == "4111-2222 is lost"
+    assert last_event_and_cause(other)[0].data["reason"] == "4111-2222 is lost"
 
 
-def test_a_cut_line_shows_no_rest_of_a_reason():
+def test_truncated_event_line_does_not_leak_reason():
     line = json.dumps({"kind": "cancelled", "reason": "secret"})
     hidden = events.without_data(f'secret"}}\n{line}\n', HIDDEN)
     assert events.read(hidden) == [{"kind": "cancelled", "reason": HIDDEN}]

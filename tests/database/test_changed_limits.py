@@ -1,4 +1,4 @@
-"""A key's limit is raised or lowered while jobs wait, and the first of them leaves."""
+"""Tests for raising or lowering a key's limit while jobs are waiting on it."""
 
 from datetime import timedelta
 
@@ -12,8 +12,9 @@ from tests.support.job_rows import claim, ids
 from tests.tasks import add
 
 HOUR = 3600
-# The options of a dispatch, by the limit of the key "k".
-KINDS = {
+# For each type of limit, a function that returns the dispatch options for a given limit
+# on the key "k".
+OPTIONS_BY_LIMIT_TYPE = {
     "rate": lambda limit: {"rate": Rate("k", limit, per=HOUR)},
     "two rates": lambda limit: {
         "rate": [Rate("all", 1000, per=HOUR), Rate("k", limit, per=HOUR)]
@@ -23,7 +24,7 @@ KINDS = {
     },
     "key": lambda limit: {"concurrency": Concurrency("k", limit)},
 }
-WAYS_TO_LEAVE = {
+REMOVAL_ACTIONS = {
     "cancel": lambda jobs: jobs.cancel(),
     "delete": lambda jobs: jobs.delete(),
     "delay": lambda jobs: jobs.change(delay=5 * 60),
@@ -43,11 +44,13 @@ def clock(settings):
 
 
 def dispatch(kind, limit, **options):
-    return add.using(**KINDS[kind](limit), **options).dispatch(1, 2).job.pk
+    return (
+        add.using(**OPTIONS_BY_LIMIT_TYPE[kind](limit), **options).dispatch(1, 2).job.pk
+    )
 
 
 def poll():
-    """Do what an idle worker does, and return the ids of the jobs that it starts."""
+    """Poll like an idle worker and return the ids of the claimed jobs."""
     started = []
     for _ in range(4):
         started += ids(claim())
@@ -56,7 +59,10 @@ def poll():
 
 
 def raise_limit(kind, waiting, **options):
-    """Use up a limit of 1 and queue jobs behind it; return them and one with a higher limit."""
+    """Exhaust a limit of 1, queue `waiting` jobs, then queue a job with a limit of 2.
+
+    Return a queryset of the waiting jobs and the id of the last job.
+    """
     assert [dispatch(kind, 1)] == poll()
     old = [dispatch(kind, 1, dedup=str(n), **options) for n in range(waiting)]
     assert poll() == []
@@ -65,23 +71,23 @@ def raise_limit(kind, waiting, **options):
     return Job.objects.filter(pk__in=old), new
 
 
-@pytest.mark.parametrize("way", WAYS_TO_LEAVE)
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_raised_limit_applies_once_the_older_jobs_have_left(clock, kind, way):
+@pytest.mark.parametrize("way", REMOVAL_ACTIONS)
+@pytest.mark.parametrize("kind", OPTIONS_BY_LIMIT_TYPE)
+def test_raised_limit_applies_after_older_jobs_leave(clock, kind, way):
     old, new = raise_limit(kind, waiting=2)
-    WAYS_TO_LEAVE[way](old)
+    REMOVAL_ACTIONS[way](old)
     clock.move(31)
     assert new in poll()
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_raised_limit_applies_once_the_older_jobs_have_expired(clock, kind):
+@pytest.mark.parametrize("kind", OPTIONS_BY_LIMIT_TYPE)
+def test_raised_limit_applies_after_older_jobs_expire(clock, kind):
     _, new = raise_limit(kind, waiting=2, expires=600)
     clock.move(631)
     assert poll() == [new]
 
 
-def test_a_raised_limit_behind_more_jobs_than_a_claim_reads(clock, monkeypatch):
+def test_raised_limit_behind_more_jobs_than_one_claim_reads(clock, monkeypatch):
     monkeypatch.setattr(lines, "FRONT", 2)
     old, new = raise_limit("rate", waiting=3)
     old.cancel()
@@ -89,7 +95,7 @@ def test_a_raised_limit_behind_more_jobs_than_a_claim_reads(clock, monkeypatch):
     assert poll() == [new]
 
 
-def test_a_raised_rate_does_not_starve_an_older_job(clock):
+def test_raised_rate_does_not_starve_older_job(clock):
     old, new = raise_limit("rate", waiting=1)
     clock.move(HOUR / 2)
     assert poll() == []
@@ -97,11 +103,11 @@ def test_a_raised_rate_does_not_starve_an_older_job(clock):
     assert poll() == [old.get().pk, new]
 
 
-def test_a_lowered_rate_counts_the_starts_of_older_jobs(clock):
+def test_lowered_rate_counts_starts_of_older_jobs(clock):
     assert [dispatch("rate", 5), dispatch("rate", 5)] == poll()
     first, second = dispatch("rate", 2), dispatch("rate", 1)
     assert poll() == []
-    # No waiting job can start any sooner, so the line is not polled.
+    # No waiting job can start any sooner, so the key's waiting line isn't polled until then.
     line = WaitingLine.objects.get()
     assert line.wake_at - line.used_at > timedelta(minutes=30)
     for pk in (first, second):

@@ -1,4 +1,4 @@
-"""MySQL and MariaDB with a connection that lacks characters: told, or kept whole."""
+"""Tests for MySQL and MariaDB connections with a limited character set."""
 
 import uuid
 
@@ -19,23 +19,23 @@ pytestmark = [
     ),
 ]
 
-FACE = "\N{GRINNING FACE}"
+EMOJI = "\N{GRINNING FACE}"
 
 
 @pytest.mark.parametrize("mode", ["TRADITIONAL", ""], ids=["strict", "lax"])
 @pytest.mark.parametrize("charset", ["utf8mb3", "latin1"])
-def test_118_connection_of_fewer_characters(charset, mode):
-    """Arguments and results come back as they went, since they are sent as ASCII.
+def test_limited_connection_charset_does_not_corrupt_data(charset, mode):
+    """Arguments and results survive a round trip, because they are sent as ASCII.
 
-    An id is refused that the connection can't say, and never becomes question marks, among
-    which two ids would be one.
+    A dedup id that the connection can't encode is rejected. It never turns into
+    question marks, which could make two ids equal.
     """
     options = {"charset": charset, "init_command": f"SET sql_mode = '{mode}'"}
     with scratch_database("other", charset=charset, OPTIONS=options):
         rows = Job.objects.using("other")
-        payload = [f"á a\u0301 {FACE}", {FACE: None}]
+        payload = [f"á a\u0301 {EMOJI}", {EMOJI: None}]
         job, _ = rows.dispatch(
-            add, (payload, 1), meta={FACE: FACE}, dedup="á", queue="é"
+            add, (payload, 1), meta={EMOJI: EMOJI}, dedup="á", queue="é"
         )
         again, outcome = rows.dispatch(add, (payload, 1), dedup="á", queue="é")
         assert (again.pk, outcome) == (job.pk, "skipped")
@@ -47,5 +47,5 @@ def test_118_connection_of_fewer_characters(charset, mode):
         assert stored["result"] == stored["errors"] == payload
         assert (stored["queue"], stored["dedup_id"]) == ("é", "á")
         with pytest.raises((DatabaseError, UnicodeEncodeError)):
-            rows.dispatch(add, (1, 2), dedup=FACE)
+            rows.dispatch(add, (1, 2), dedup=EMOJI)
         assert rows.count() == 1

@@ -1,4 +1,4 @@
-"""`manage.py checkjobs`: what it asks, says and exits with."""
+"""Tests for the output and exit codes of `manage.py checkjobs`."""
 
 import json
 import os
@@ -26,7 +26,7 @@ NO_WORKER = "Warning: No worker is running. Start one with manage.py runjobs."
 
 @pytest.fixture
 def check(capsys):
-    """Run the command; returns its exit code and what it prints."""
+    """Return a function that runs the command and returns (exit code, stdout)."""
 
     def run(*arguments, **options):
         code = 0
@@ -39,23 +39,23 @@ def check(capsys):
     return run
 
 
-def test_well(check):
+def test_healthy(check):
     assert check() == (0, f"{NO_WORKER}\n")
     make_worker()
     assert check() == (0, "No problems found.\n")
     assert check(verbosity=0) == (0, "")
 
 
-def test_a_reader_who_has_enough_changes_no_exit_code(check):
+def test_closed_pipe_does_not_change_exit_code(check):
     reader, writer = os.pipe()
     os.close(reader)
     with open(writer, "w", buffering=1) as stream:
         assert check("--json", stdout=stream)[0] == 0
 
 
-def test_not_well(check):
+def test_unhealthy(check):
     JobFactory(queue="mail", run_at=DatabaseNow(-361))
-    with translation.override("de"):  # in which commands say nothing
+    with translation.override("de"):  # the output is never translated
         code, out = check()
     assert code == 1
     assert out == (
@@ -83,7 +83,7 @@ def test_failures_and_vanished_workers(check):
 
 
 def test_overdue_schedules(check):
-    """Also where no worker is alive to look at them."""
+    """Overdue schedules are found even if no worker is checking them."""
     schedules = Schedule.objects
     columns = {"task": "unknown.task", "expression": "* * * * *"}
     times = {"created_at": DatabaseNow(-900), "since": DatabaseNow(-900)}
@@ -103,7 +103,7 @@ def test_overdue_schedules(check):
     assert "5 minutes): No worker knows its task.\n" in check()[1]
 
 
-def test_a_misspelt_queue(capsys):
+def test_warns_about_misspelled_queue(capsys):
     JobFactory(queue="mail")
     call_command("checkjobs", "--queue=mail", "--queue=mial", "--no-worker-needed")
     out, err = capsys.readouterr()
@@ -113,28 +113,28 @@ def test_a_misspelt_queue(capsys):
     )
 
 
-def test_the_tasks_are_imported_without_a_time_limit(check, monkeypatch):
-    done = []
+def test_tasks_are_imported_outside_statement_timeout(check, monkeypatch):
+    calls = []
 
     class Noted(TimeLimit):
         def __enter__(self):
-            done.append("limit")
+            calls.append("limit")
             return super().__enter__()
 
     monkeypatch.setattr(checkjobs, "TimeLimit", Noted)
-    monkeypatch.setattr(registry, "autodiscover", lambda: done.append("import"))
+    monkeypatch.setattr(registry, "autodiscover", lambda: calls.append("import"))
     assert check("--queue=mial", "--no-worker-needed")[0] == 0
-    assert done[:3] == ["limit", "import", "limit"]
+    assert calls[:3] == ["limit", "import", "limit"]
 
 
-def test_no_database_is_the_routed_one(check):
-    """As from a command of the project's that hands its own option on."""
+def test_database_none_uses_routed_database(check):
+    """A project's command may forward its own unset --database option."""
     make_worker()
     assert check(database=None) == (0, "No problems found.\n")
 
 
-def test_a_worker_of_this_host(check):
-    """A probe in a worker's container."""
+def test_host_option(check):
+    """--host is meant for a health probe in a worker's container."""
     assert check("--host")[0] == 1
     make_worker(host=socket.gethostname())
     assert check("--host")[0] == 0
@@ -143,18 +143,18 @@ def test_a_worker_of_this_host(check):
 
 def test_json(check):
     code, out = check("--json")
-    answer = json.loads(out)
-    assert code == 0 and answer["status"] == "ok"
+    report = json.loads(out)
+    assert code == 0 and report["status"] == "ok"
     JobFactory(queue="mail\x1b[2J")
     code, out = check("--json")
-    answer = json.loads(out)
-    assert code == 1 and answer["status"] == "failing"
-    assert answer["problems"][0]["kind"] == "workers"
-    assert answer["figures"]["queues"][0]["name"] == "mail\x1b[2J"
+    report = json.loads(out)
+    assert code == 1 and report["status"] == "failing"
+    assert report["problems"][0]["kind"] == "workers"
+    assert report["figures"]["queues"][0]["name"] == "mail\x1b[2J"
     assert "\x1b" not in check()[1]
 
 
-def test_a_database_that_can_not_be_asked(check):
+def test_unreachable_database(check):
     with failing(OperationalError("gone"), times=9):
         assert check() == (2, "")
     unmigrated = failing(OperationalError("no such table: leasequeue_job"), times=9)
@@ -166,7 +166,7 @@ def test_a_database_that_can_not_be_asked(check):
     assert check("--database=default")[0] == 1
 
 
-def test_one_queue_as_a_string_is_not_split_into_letters():
+def test_single_queue_string_is_not_split_into_characters():
     JobFactory(queue="mail", run_at=DatabaseNow(-3600))
     assert [queue.name for queue in figures("default", only="mail").queues] == ["mail"]
     with pytest.raises(CommandError, match="1 problem"):

@@ -1,4 +1,4 @@
-"""Claim: what is taken, in which order, how it is marked, and what trouble leaves behind."""
+"""Tests for claiming jobs: selection, order, written columns and error handling."""
 
 import datetime as dt
 import json
@@ -33,7 +33,7 @@ from tests.support.job_rows import (
 from tests.tasks import add
 
 
-def soon(seconds):
+def from_now(seconds):
     return DatabaseNow(dt.timedelta(seconds=seconds))
 
 
@@ -43,33 +43,33 @@ def claim_all(queues="*", **options):
     )
 
 
-# --- Which jobs, in which order
+# --- Selection and order
 
 
 def test_order():
-    """Larger priority first, then the earlier time, then the smaller id."""
-    late = JobFactory(run_at=soon(-10))
-    early = JobFactory(run_at=soon(-20))
-    low = JobFactory(priority=-5, run_at=soon(-30))
+    """Jobs are claimed by highest priority, then earliest run_at, then lowest id."""
+    late = JobFactory(run_at=from_now(-10))
+    early = JobFactory(run_at=from_now(-20))
+    low = JobFactory(priority=-5, run_at=from_now(-30))
     high = JobFactory(priority=5)
     twins = JobFactory.create_batch(2, run_at=late.run_at)
     assert ids(claim()) == ids([high, early, late, *twins, low])
 
 
 @pytest.mark.parametrize("limit", [1, 2, 4])
-def test_limit_takes_the_first(limit):
-    """A claim of fewer takes those that come first, and the next one goes on there."""
+def test_limit_preserves_order(limit):
+    """A limited claim takes the first jobs, and the next claim continues from there."""
     jobs = [JobFactory(priority=priority) for priority in (3, 1, 2, 1)]
     order = [jobs[0], jobs[2], jobs[1], jobs[3]]
     taken = []
-    while found := claim(limit):
-        assert len(found) <= limit
-        taken += ids(found)
+    while result := claim(limit):
+        assert len(result) <= limit
+        taken += ids(result)
     assert taken == ids(order)
 
 
 def test_queues_in_strict_order():
-    """A queue named before another is emptied first, whatever the priorities."""
+    """An earlier queue in the list is emptied first, regardless of priorities."""
     slow = JobFactory(queue="slow", priority=100)
     urgent = JobFactory(queue="urgent", priority=-100)
     other = JobFactory(queue="other")
@@ -81,17 +81,17 @@ def test_queues_in_strict_order():
     "urgent, ordinary",
     [({"priority": 1}, {"priority": 0}), ({"queue": "a"}, {"queue": "b"})],
 )
-def test_161_the_order_is_strict(urgent, ordinary):
-    """As docs/workers.md says: what is ordinary waits as long as something urgent is due."""
-    waiting = JobFactory(**ordinary, run_at=soon(-1000))
+def test_urgent_jobs_always_go_first(urgent, ordinary):
+    """As docs/workers.md describes, ordinary jobs wait while any urgent job is due."""
+    waiting = JobFactory(**ordinary, run_at=from_now(-1000))
     for _ in range(5):
         next_one = JobFactory(**urgent)
         assert ids(claim(1, "a,*")) == [next_one.id]
     assert ids(claim(1, "a,*")) == [waiting.id]
 
 
-def test_161_a_worker_from_the_other_end_takes_what_waits():
-    """What the docs advise against it: with the others busy, both are served."""
+def test_worker_with_reversed_queues_prevents_starvation():
+    """The docs recommend a worker with the opposite queue order to serve both queues."""
     urgent, waiting = JobFactory(queue="a", priority=1), JobFactory(queue="b")
     assert ids(claim(1, "b,*")) == [waiting.id]
     assert ids(claim(1, "a,*")) == [urgent.id]
@@ -101,8 +101,8 @@ def test_161_a_worker_from_the_other_end_takes_what_waits():
     "queues, expected",
     [("a,*", ["a", "c", "b"]), ("*,a", ["c", "b", "a"]), ("*", ["c", "b", "a"])],
 )
-def test_star_takes_the_other_queues_as_one(queues, expected):
-    """Within `*` the priority decides, not the queue's name."""
+def test_wildcard_treats_remaining_queues_as_one(queues, expected):
+    """Among the queues matched by `*`, priority decides the order, not the queue name."""
     JobFactory(queue="a", priority=0)
     JobFactory(queue="b", priority=1)
     JobFactory(queue="c", priority=2)
@@ -111,7 +111,7 @@ def test_star_takes_the_other_queues_as_one(queues, expected):
 
 @pytest.mark.parametrize("trait", ["pending", "expired"])
 def test_excluded_queues(trait):
-    """A queue that is excluded, or not named, is left alone, past leases included."""
+    """Excluded or unlisted queues aren't claimed from, even for expired leases."""
     traits = {} if trait == "pending" else {trait: True}
     JobFactory(queue="slow", **traits)
     mail = JobFactory(queue="mail", **traits)
@@ -119,48 +119,50 @@ def test_excluded_queues(trait):
     assert claim(queues="mail,other") == []
 
 
-def test_033_queue_names_are_exact():
-    """Another case, an accent or a blank at the end is another queue."""
+def test_queue_names_match_exactly():
+    """Names that differ in case, accents or trailing spaces are different queues."""
     for name in ("Mail", "máil", "mail "):
         JobFactory(queue=name)
     mail = JobFactory(queue="mail")
     assert ids(claim(queues="mail")) == [mail.pk]
 
 
-def test_not_before_its_time():
-    """A job is taken once the database's clock has reached run_at."""
-    JobFactory(run_at=soon(60))
-    due = JobFactory(run_at=soon(-0.001))
+def test_job_is_not_claimed_before_run_at():
+    """A job is claimed once the database's clock has reached run_at."""
+    JobFactory(run_at=from_now(60))
+    due = JobFactory(run_at=from_now(-0.001))
     assert ids(claim()) == [due.pk]
 
 
-def test_delayed_jobs_of_higher_priority_are_passed_over():
-    """They wait in their lane and hold up no job below them."""
+def test_delayed_jobs_of_higher_priority_are_skipped():
+    """Jobs that aren't due yet don't block due jobs of lower priority."""
     for priority in (50, 100):
         JobFactory(priority=priority, scheduled=True)
     due = JobFactory()
     assert ids(claim()) == [due.pk]
 
 
-def test_blocked_jobs_are_left():
-    """A job that waits for a concurrency slot is outside the claim index."""
+def test_blocked_jobs_are_not_claimed():
+    """A job that waits for a concurrency slot is outside the index range a claim reads."""
     JobFactory(blocked=True)
     assert claim() == []
 
 
 @pytest.mark.parametrize("trait", ["leased", "succeeded", "cancelled"])
-def test_what_is_not_to_be_claimed(trait):
-    """A live lease and an ended job are never taken, and not touched."""
+def test_leased_and_finished_jobs_are_not_claimed(trait):
+    """A claim doesn't modify a job that has a live lease or has finished."""
     job = JobFactory(**{trait: True})
     before = row(job)
     assert claim() == []
     assert row(job) == before
 
 
-def test_143_a_failed_job_stays_failed():
-    """Claims, with a look at past leases or without, find it never again."""
+def test_failed_job_stays_failed():
+    """A failed job is never claimed, with or without the check for expired leases."""
     job = JobFactory()
-    Job.objects.settle([(held, Failed({"message": "as asked"})) for held in claim()])
+    Job.objects.settle(
+        [(claimed, Failed({"message": "as asked"})) for claimed in claim()]
+    )
     before = row(job)
     for expired in (True, False) * 3:
         assert claim_all(expired=expired).jobs == []
@@ -168,24 +170,25 @@ def test_143_a_failed_job_stays_failed():
     assert before["status"] == Status.FAILED
 
 
-# --- What it writes and returns
+# --- Written columns and returned values
 
 
-def test_marks():
-    """Status, token, lease by the database's clock, worker and times go in together."""
+def test_claim_writes_lease_columns():
+    """A claim writes the status, token, lease, worker and timestamps, and nothing else."""
     job = JobFactory()
     token = uuid.uuid4()
-    [held] = claim(token=token)
+    [claimed] = claim(token=token)
     after = row(job)
     assert after["status"] == Status.RUNNING
-    assert after["processing_token"] == held.token == token
+    assert after["processing_token"] == claimed.token == token
     assert after["worker"] == WORKER
     assert after["worker_ids"] == f"{WORKER}\n"
-    assert after["claims"] == held.claims == 1
+    assert after["claims"] == claimed.claims == 1
     started = after["started_at"]
-    assert started == after["last_attempted_at"] == held.claimed_at
+    assert started == after["last_attempted_at"] == claimed.claimed_at
     lease = after["processing_until"] - started
-    # Where the row is read first and then changed, it begins with the change.
+    # If the row is read before it's updated, the lease starts at the UPDATE and so ends
+    # a little later.
     assert 300 <= lease.total_seconds() < 360
     untouched = set(after) - {
         *("status", "processing_token", "processing_until", "worker", "worker_ids"),
@@ -196,8 +199,8 @@ def test_marks():
     }
 
 
-def test_claimed_holds_what_a_run_needs(settings):
-    """The columns of the row and the terms of its queue's lease."""
+def test_claimed_job_has_all_data_for_run(settings):
+    """A claimed job has the row's columns and its queue's lease settings."""
     settings.LEASEQUEUE = {"QUEUES": {"mail": {"LEASE": 60, "SAFETY_BUFFER": 6}}}
     job = JobFactory(
         queue="mail",
@@ -210,20 +213,25 @@ def test_claimed_holds_what_a_run_needs(settings):
         errors=[{"message": "before"}],
         round=3,
     )
-    [held] = claim()
-    assert (held.id, held.queue, held.task) == (job.pk, "mail", "tests.tasks.add")
-    assert held.args == '[1,"\\u00e9",{"b":1e+22,"a":null}]'
-    assert held.kwargs == f'{{"x":[{2**70}]}}'
-    assert json.loads(held.meta) == {"by": "admin"}
-    assert (held.attempts, held.max_attempts, held.recoveries) == (2, 5, 1)
-    assert (held.errors, held.round) == ([{"message": "before"}], 3)
-    assert (held.worker, held.fence) == (WORKER, (job.pk, 1))
-    assert (held.lease, held.buffer) == (60, 6)
+    [claimed] = claim()
+    assert (claimed.id, claimed.queue, claimed.task) == (
+        job.pk,
+        "mail",
+        "tests.tasks.add",
+    )
+    assert claimed.args == '[1,"\\u00e9",{"b":1e+22,"a":null}]'
+    assert claimed.kwargs == f'{{"x":[{2**70}]}}'
+    assert json.loads(claimed.meta) == {"by": "admin"}
+    assert (claimed.attempts, claimed.max_attempts, claimed.recoveries) == (2, 5, 1)
+    assert (claimed.errors, claimed.round) == ([{"message": "before"}], 3)
+    assert (claimed.worker, claimed.fence) == (WORKER, (job.pk, 1))
+    assert (claimed.lease, claimed.buffer) == (60, 6)
 
 
-def test_its_time_is_never_ahead_of_the_databases():
-    """However long its statements wait to be heard, or an error would seem to come later than
-    the next claim.
+def test_database_time_estimate_is_never_ahead():
+    """The worker's estimate of database time isn't ahead, even with slow statements.
+
+    Otherwise, an error could appear to have happened after the next claim.
     """
 
     def slowly(execute, *given):
@@ -234,24 +242,24 @@ def test_its_time_is_never_ahead_of_the_databases():
 
     JobFactory()
     with connection.execute_wrapper(slowly):
-        [held] = claim()
-    told = held.database_time()
-    # SQLite tells its time in whole milliseconds.
+        [claimed] = claim()
+    estimate = claimed.database_time()
+    # SQLite reports its time in whole milliseconds.
     now = database_now("default") + timedelta(milliseconds=1)
-    assert held.claimed_at <= told < now
+    assert claimed.claimed_at <= estimate < now
 
 
 @pytest.mark.parametrize("key", [None, "k"])
-def test_the_row_tells_the_time_that_the_worker_knows(key):
-    """Also where the claim is a read and then a change, as with a concurrency key."""
+def test_claimed_at_matches_stored_timestamps(key):
+    """This also holds for a claim made of a SELECT and an UPDATE, as with a concurrency key."""
     add.using(concurrency=key).dispatch(1, 2)
-    [held] = claim()
+    [claimed] = claim()
     [job] = Job.objects.all()
-    assert job.last_attempted_at == job.started_at == held.claimed_at
+    assert job.last_attempted_at == job.started_at == claimed.claimed_at
 
 
-def test_lease_of_each_queue(settings):
-    """Jobs of one claim get the lease of their own queue."""
+def test_lease_length_is_per_queue(settings):
+    """Each job in a claim gets the lease length of its own queue."""
     settings.LEASEQUEUE = {
         "LEASE": 90,
         "QUEUES": {"long": {"LEASE": 900}},
@@ -259,25 +267,25 @@ def test_lease_of_each_queue(settings):
     for queue in ("long", "short"):
         JobFactory(queue=queue)
         JobFactory(queue=queue, expired=True)
-    for held in claim():
-        after = row(held.id)
+    for claimed in claim():
+        after = row(claimed.id)
         lease = after["processing_until"] - after["last_attempted_at"]
-        expected = 900 if held.queue == "long" else 90
-        assert expected == held.lease <= lease.total_seconds() < 1.2 * expected
+        expected = 900 if claimed.queue == "long" else 90
+        assert expected == claimed.lease <= lease.total_seconds() < 1.2 * expected
 
 
-def test_a_job_for_the_end_of_the_calendar_stops_no_claim():
-    """For the last microsecond that Python knows, which SQLite rounds to the year 10000."""
+def test_run_at_of_datetime_max_does_not_break_claim():
+    """SQLite rounds datetime.max up to the year 10000."""
     never = JobFactory(run_at=dt.datetime.max.replace(tzinfo=dt.UTC))
     job = JobFactory(queue="others")
-    found = claim_all()
-    assert ids(found.jobs) == [job.pk]
+    result = claim_all()
+    assert ids(result.jobs) == [job.pk]
     assert row(never)["status"] == Status.PENDING
     assert claim_all().due_in > dt.timedelta(days=365 * 7000).total_seconds()
 
 
-def test_started_at_is_the_first_claim():
-    """A later claim moves only last_attempted_at."""
+def test_started_at_is_time_of_first_claim():
+    """A later claim updates last_attempted_at, but not started_at."""
     job = JobFactory(expired=True)
     assert ids(claim()) == [job.pk]
     after = row(job)
@@ -285,8 +293,8 @@ def test_started_at_is_the_first_claim():
     assert after["last_attempted_at"] > job.last_attempted_at
 
 
-def test_worker_ids_keep_the_newest():
-    """The list of workers grows by one a claim and is cut at its old end."""
+def test_worker_ids_keeps_newest_entries():
+    """Each claim appends its worker, and the oldest entries are truncated."""
     job = JobFactory(worker_ids="former\n" * 1000)
     claim()
     kept = row(job)["worker_ids"]
@@ -294,8 +302,8 @@ def test_worker_ids_keep_the_newest():
     assert kept.endswith(f"former\n{WORKER}\n")
 
 
-def test_a_claim_of_nothing_writes_nothing():
-    """An idle look neither opens a transaction nor locks."""
+def test_empty_claim_writes_nothing():
+    """A poll that finds no jobs neither updates nor locks any rows."""
     JobFactory(scheduled=True)
     JobFactory(leased=True)
     with (
@@ -305,10 +313,11 @@ def test_a_claim_of_nothing_writes_nothing():
         assert claim() == []
 
 
-def test_a_claim_of_one_lane_is_one_statement():
-    """After the look at the lanes, and without a transaction of its own, where that can be.
+def test_claim_from_one_lane_is_one_statement():
+    """After the query for lanes (queue and priority), one UPDATE claims the jobs.
 
-    MySQL and MariaDB have no update that returns its rows.
+    It needs no transaction of its own. MySQL and MariaDB need an extra SELECT, because
+    they have no UPDATE ... RETURNING.
     """
     JobFactory.create_batch(2)
     with statements() as seen:
@@ -322,33 +331,33 @@ def test_a_claim_of_one_lane_is_one_statement():
 
 @pytest.mark.parametrize("seconds", [30, 4000])
 def test_due_in(seconds):
-    """It tells when the first waiting job of these queues is due, by the database's clock."""
-    JobFactory(queue="mail", run_at=soon(seconds), priority=-50)
-    JobFactory(queue="mail", run_at=soon(seconds + 1000), priority=50)
-    JobFactory(queue="other", run_at=soon(1))
-    found = claim_all("mail")
-    assert found.jobs == []
-    assert seconds - 60 < found.due_in <= seconds
+    """due_in is the time until the selected queues' next job is due, by database time."""
+    JobFactory(queue="mail", run_at=from_now(seconds), priority=-50)
+    JobFactory(queue="mail", run_at=from_now(seconds + 1000), priority=50)
+    JobFactory(queue="other", run_at=from_now(1))
+    result = claim_all("mail")
+    assert result.jobs == []
+    assert seconds - 60 < result.due_in <= seconds
 
 
 def test_due_in_without_jobs():
-    """None if nothing waits."""
+    """due_in is None if the selected queues have no pending jobs."""
     JobFactory(queue="mail", leased=True)
     JobFactory(queue="other", scheduled=True)
     assert claim_all("mail").due_in is None
 
 
 def test_due_in_with_jobs_left():
-    """0 or less while more are due than were taken."""
+    """due_in is zero or negative while due jobs remain unclaimed."""
     JobFactory.create_batch(3)
     selection = QueueSelection()
-    found = Job.objects.claim(selection, 2, uuid.uuid4(), WORKER)
-    assert len(found.jobs) == 2
-    assert found.due_in <= 0
+    result = Job.objects.claim(selection, 2, uuid.uuid4(), WORKER)
+    assert len(result.jobs) == 2
+    assert result.due_in <= 0
 
 
-def test_same_token_again():
-    """A claim whose answer was lost finds what it took, by its token, and takes no more."""
+def test_repeated_claim_with_same_token_is_idempotent():
+    """Repeating a claim after a lost response returns the same jobs and takes no more."""
     token, since = uuid.uuid4(), clock.now() - 1
     job = JobFactory()
     first = claim(token=token)
@@ -356,20 +365,22 @@ def test_same_token_again():
     [again] = claim(token=token, since=since)
     assert ids([again]) == ids(first) == [job.pk]
     assert row(job)["claims"] == 1
-    # Its lease began with the first sending at the earliest.
+    # The lease is assumed to have started when the first claim was sent.
     assert again.renewed_at == since
 
 
-def test_same_token_again_after_its_lease():
-    """What a lost answer told of is not run once its lease may be over: it is recovered."""
+def test_repeated_claim_after_lease_expiry_returns_nothing():
+    """Jobs of a claim with a lost response are left to recovery once their lease may
+    have expired.
+    """
     token = uuid.uuid4()
     JobFactory()
     claim(token=token)
     assert claim(token=token, since=clock.now() - 271) == []
 
 
-def test_unreadable_arguments_spoil_nothing():
-    """A row whose JSON was broken by hand is claimed like any other; its run will tell."""
+def test_corrupt_arguments_do_not_break_claim():
+    """A row with invalid JSON is claimed normally. The error surfaces when it runs."""
     broken, whole = JobFactory(), JobFactory()
     with connection.cursor() as cursor:
         cursor.execute(
@@ -379,32 +390,32 @@ def test_unreadable_arguments_spoil_nothing():
     assert ids(claim()) == ids([broken, whole])
 
 
-# --- Leases that are past
+# --- Expired leases
 
 
-def test_past_lease_is_taken_over():
-    """A recovery is a claim: recoveries + 1, attempts as they were, the loss in errors."""
+def test_expired_lease_is_taken_over():
+    """A recovery increments recoveries but not attempts, and records an error."""
     job = JobFactory(expired=True, attempts=1, max_attempts=3)
-    [held] = claim()
-    assert (held.recoveries, held.attempts, held.claims) == (1, 1, 2)
+    [claimed] = claim()
+    assert (claimed.recoveries, claimed.attempts, claimed.claims) == (1, 1, 2)
     after = row(job)
     assert after["status"] == Status.RUNNING
-    assert after["processing_token"] == held.token != job.processing_token
+    assert after["processing_token"] == claimed.token != job.processing_token
     assert after["worker"] == WORKER
-    [lost] = held.errors
+    [lost] = claimed.errors
     assert lost["worker"] == "another worker"
     assert lost["attempt"] == 2
 
 
-def test_expired_false_leaves_past_leases():
-    """Looked for every two seconds or so only; the claims between pass them over."""
+def test_expired_false_skips_expired_leases():
+    """Workers check for expired leases only every few seconds, and skip them otherwise."""
     job = JobFactory(expired=True)
     assert claim_all(expired=False).jobs == []
     assert row(job)["processing_token"] == job.processing_token
 
 
-def test_jobs_that_run_alone_are_claimed_apart():
-    """Those with which a worker was lost, in the same order as any; no other claim takes them."""
+def test_suspect_jobs_are_claimed_separately():
+    """Jobs whose worker was lost are claimed only with alone=True, in the usual order."""
     lost, due = JobFactory.create_batch(2, expired=True), JobFactory()
     urgent = JobFactory(suspect=1, recoveries=1, priority=9)
     first = claim_all()
@@ -420,8 +431,8 @@ def test_jobs_that_run_alone_are_claimed_apart():
     [({}, (1, 0)), ({"recoveries": 1, "suspect": 1, "lost_alone": 0}, (2, 1))],
     ids=["beside others", "solo"],
 )
-def test_a_lease_that_ended_counts_against_a_job_that_ran_alone(before, after):
-    """Its supervisor is gone, too, and what the row says is all that is known."""
+def test_expired_lease_counts_against_job_that_ran_solo(before, after):
+    """The supervisor is gone too, so only the row shows whether the job ran in its own process."""
     job = JobFactory(expired=True, **before)
     claim_all()
     job.refresh_from_db()
@@ -429,20 +440,20 @@ def test_a_lease_that_ended_counts_against_a_job_that_ran_alone(before, after):
     assert (job.recoveries, job.lost_alone) == after
 
 
-def test_a_stop_leaves_a_job_under_suspicion():
-    """It has recorded nothing."""
+def test_release_keeps_job_suspect():
+    """A released run records no outcome, so the job is still suspected of crashing."""
     job = JobFactory(expired=True)
-    [held] = claim()
-    Job.objects.release(held.token)
+    [claimed] = claim()
+    Job.objects.release(claimed.token)
     job.refresh_from_db()
     assert (job.recoveries, job.suspect) == (1, 1)
 
 
-def test_a_run_that_took_its_lease_for_lost_counts_as_a_recovery():
-    """The row says that it was not; but the run had begun, and it is run again."""
+def test_run_that_assumed_lost_lease_counts_as_recovery():
+    """The row shows a valid lease, but the run had started and will be repeated."""
     job = JobFactory()
-    [held] = claim()
-    Job.objects.settle([(held, Released(lost=True))])
+    [claimed] = claim()
+    Job.objects.settle([(claimed, Released(lost=True))])
     job.refresh_from_db()
     assert (job.status, job.recoveries, job.lost_alone) == (Status.PENDING, 1, 0)
     assert (job.suspect, job.attempts) == (1, 0)
@@ -451,18 +462,18 @@ def test_a_run_that_took_its_lease_for_lost_counts_as_a_recovery():
 @pytest.mark.parametrize(
     "outcome", [RetryLater(timedelta(0), {}), Snoozed(timedelta(0))]
 )
-def test_an_outcome_clears_a_job_of_suspicion(outcome):
-    """Sent back to pending, it runs beside others again."""
+def test_outcome_clears_suspect_flag(outcome):
+    """After a retry or a snooze, the job shares a process with other jobs again."""
     job = JobFactory(expired=True)
-    [held] = claim()
-    Job.objects.settle([(held, outcome)])
+    [claimed] = claim()
+    Job.objects.settle([(claimed, outcome)])
     job.refresh_from_db()
     assert (job.recoveries, job.lost_alone, job.suspect) == (0, 0, 0)
     assert ids(claim_all().jobs) == [job.pk]
 
 
 def test_limit_holds_across_lanes():
-    """No claim takes more than it asked for, whatever it takes them from."""
+    """A claim never exceeds its limit, however many queues it takes jobs from."""
     for queue in ("a", "b", "c"):
         JobFactory.create_batch(2, queue=queue)
         JobFactory(queue=queue, expired=True)
@@ -471,8 +482,8 @@ def test_limit_holds_across_lanes():
     assert len(claim(4)) == 1
 
 
-def test_past_lease_with_a_rerun():
-    """The crash ended a run that another was to follow: the claim is that one."""
+def test_expired_lease_with_requested_rerun():
+    """If the crashed run had a rerun requested, the recovery starts that rerun."""
     job = JobFactory(
         expired=True,
         rerun=True,
@@ -482,8 +493,13 @@ def test_past_lease_with_a_rerun():
         next_kwargs={},
         result=5,
     )
-    [held] = claim()
-    assert (held.args, held.round, held.attempts, held.recoveries) == ("[8,9]", 2, 0, 0)
+    [claimed] = claim()
+    assert (claimed.args, claimed.round, claimed.attempts, claimed.recoveries) == (
+        "[8,9]",
+        2,
+        0,
+        0,
+    )
     after = row(job)
     assert (after["next_args"], after["next_kwargs"], after["rerun"]) == (
         None,
@@ -493,9 +509,9 @@ def test_past_lease_with_a_rerun():
     assert after["result"] is None
 
 
-def test_past_lease_of_a_job_that_was_to_be_cancelled():
-    """No worker runs it any more, so it is cancelled instead of run again."""
-    job = JobFactory(expired=True, cancel_requested_at=soon(-5))
+def test_expired_lease_with_cancel_request():
+    """No worker is running the job any more, so it's cancelled instead of recovered."""
+    job = JobFactory(expired=True, cancel_requested_at=from_now(-5))
     pending = JobFactory()
     assert ids(claim()) == [pending.pk]
     after = row(job)
@@ -503,11 +519,11 @@ def test_past_lease_of_a_job_that_was_to_be_cancelled():
     assert after["processing_token"] is after["processing_until"] is None
 
 
-# --- Servers and trouble
+# --- Server differences and database errors
 
 
-def test_007_without_skip_locked(monkeypatch):
-    """A server that can't pass over locked rows is claimed from all the same."""
+def test_claim_without_skip_locked(monkeypatch):
+    """Claiming also works on a server that doesn't support SKIP LOCKED."""
     monkeypatch.setattr(connection.features, "has_select_for_update_skip_locked", False)
     jobs = JobFactory.create_batch(3)
     lost = JobFactory(expired=True)
@@ -517,16 +533,16 @@ def test_007_without_skip_locked(monkeypatch):
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("error", [deadlock, lock_wait])
-def test_002_a_deadlock_is_not_the_jobs(error):
-    """Five updates of a claim fail; the jobs show nothing of it and are claimed."""
+def test_deadlock_in_claim_does_not_count_against_jobs(error):
+    """After five failed UPDATEs, the jobs are claimed with no attempt or error recorded."""
     jobs = JobFactory.create_batch(10)
     with (
         failing(error(), times=5, match='UPDATE "leasequeue_job"') as refused,
         failing(error(), times=5, match="UPDATE `leasequeue_job`") as refused_too,
     ):
-        held = claim()
+        claimed = claim()
     assert len(refused + refused_too) == 5
-    assert ids(held) == ids(jobs)
+    assert ids(claimed) == ids(jobs)
     for job in jobs:
         after = row(job)
         assert (after["attempts"], after["recoveries"], after["claims"]) == (0, 0, 1)
@@ -534,8 +550,8 @@ def test_002_a_deadlock_is_not_the_jobs(error):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_002_trouble_that_stays_is_raised(monkeypatch):
-    """Reruns are bounded: then the error is the caller's, and the jobs wait as before."""
+def test_persistent_deadlock_is_raised(monkeypatch):
+    """Retries are time-limited. The error then propagates and the jobs stay pending."""
     monkeypatch.setattr(claim_module, "RETRY_SECONDS", 0.5)
     job = JobFactory()
     before = row(job)
@@ -548,8 +564,8 @@ def test_002_trouble_that_stays_is_raised(monkeypatch):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_lost_connection_is_not_rerun():
-    """It is unknown what became of the statement; asking again is the caller's, with its token."""
+def test_lost_connection_is_not_retried():
+    """The statement's outcome is unknown, so the caller must retry with the same token."""
     job = JobFactory()
     token = uuid.uuid4()
     with (
@@ -562,24 +578,24 @@ def test_a_lost_connection_is_not_rerun():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_113_all_of_a_claim_or_nothing():
-    """The process may end before any of its statements; no row is left half claimed."""
+def test_claim_is_atomic():
+    """No row is left half claimed, whichever statement the process dies before."""
     jobs = [JobFactory(), JobFactory(queue="other")]
     before = [row(job) for job in jobs]
     for passed in range(1, 100):
         try:
             with ending_after(passed):
-                held = claim()
+                claimed = claim()
             break
         except DatabaseError:
             assert [row(job) for job in jobs] == before
-    assert passed > 3  # it was stopped between its updates, too
-    assert sorted(ids(held)) == sorted(ids(jobs))
+    assert passed > 3  # also interrupted between the UPDATEs
+    assert sorted(ids(claimed)) == sorted(ids(jobs))
 
 
 @pytest.mark.django_db(databases=["default", "other"])
 def test_other_database():
-    """`using(alias)` claims there, and nowhere else."""
+    """`using(alias)` claims jobs only from that database."""
     here, there = JobFactory(), JobFactory(using="other")
     assert ids(claim(using="other")) == [there.pk]
     assert row(here)["status"] == Status.PENDING
@@ -589,7 +605,7 @@ def test_other_database():
     "not getattr(connection, 'mysql_is_mariadb', False)", reason="only it has had both"
 )
 @pytest.mark.django_db(transaction=True)
-def test_tokens_go_into_the_uuid_columns_of_an_older_mariadb():
+def test_tokens_work_with_char32_uuid_columns_on_mariadb():
     def retype(kind):
         columns = ("processing_token", "last_token")
         changes = ", ".join(f"MODIFY {name} {kind} NULL" for name in columns)
@@ -599,25 +615,28 @@ def test_tokens_go_into_the_uuid_columns_of_an_older_mariadb():
     job = JobFactory()
     retype("CHAR(32)")
     try:
-        [held] = claim()
-        assert Job.objects.renew(held.token).renewed == {job.pk}
-        [settled] = Job.objects.settle([(held, Succeeded("3"))])
+        [claimed] = claim()
+        assert Job.objects.renew(claimed.token).renewed == {job.pk}
+        [settled] = Job.objects.settle([(claimed, Succeeded("3"))])
         assert settled.verdict.value == "written"
-        assert Job.objects.get().last_token == held.token
+        assert Job.objects.get().last_token == claimed.token
     finally:
         retype("UUID")
-    assert Job.objects.get().last_token == held.token
+    assert Job.objects.get().last_token == claimed.token
 
 
-def test_a_lease_is_past_by_the_databases_clock():
+def test_lease_expiry_uses_database_clock():
     job = JobFactory(leased=True)
     with moving_clock() as moved:
         moved.move(3600)
         assert ids(claim()) == [job.pk]
 
 
-def test_a_claim_beside_keyed_jobs_writes_the_same():
-    """Then it is a locking read and an update, which else may be one statement."""
+def test_claim_with_keyed_jobs_present_writes_same_columns():
+    """With concurrency keys present, a claim is a locking SELECT plus an UPDATE.
+
+    The result must match that of the single-statement claim.
+    """
     alike = [JobFactory(run_at=DatabaseNow(-60)) for _ in range(2)]
     [first] = claim(1)
     JobFactory(concurrency_key="key", concurrency_limit=1, priority=-100)
@@ -637,7 +656,7 @@ def test_a_claim_beside_keyed_jobs_writes_the_same():
 
 
 @pytest.mark.skipif(connection.vendor != "sqlite", reason="others keep to types")
-def test_bytes_in_a_row_do_not_stop_a_large_claim():
+def test_bytes_in_row_do_not_break_large_claim():
     jobs = JobFactory.create_batch(3)
     with connection.cursor() as cursor:
         sql = "UPDATE leasequeue_job SET args = %s WHERE id = %s"

@@ -1,4 +1,4 @@
-"""worker.child.claimer: what a server takes for a claim after its answer was lost is given back."""
+"""Tests for releasing jobs that the server claims after the connection was lost."""
 
 import os
 import socket
@@ -20,51 +20,53 @@ from tests.support.job_rows import connection_lost, locked, row, statements
 from tests.support.workers import options
 
 pytestmark = pytest.mark.django_db(transaction=True)
-QUERYSET = type(Job.objects.none())
+JOB_QUERYSET_CLASS = type(Job.objects.none())
 
 
-class Leases:
-    """Remembers which tokens are kept."""
+class TokenTracker:
+    """A fake lease registry that tracks which tokens are registered."""
 
     def __init__(self):
-        self.kept = set()
+        self.tokens = set()
 
     def announce(self, token):
-        self.kept.add(token)
+        self.tokens.add(token)
         return True
 
     def claimed(self, token, jobs):
         if not jobs:
-            self.kept.discard(token)
+            self.tokens.discard(token)
 
 
-class Awake(Wakeup):
-    """Never sleeps."""
+class NoSleepWakeup(Wakeup):
+    """A Wakeup that never sleeps."""
 
     def sleep(self, seconds):
         return True
 
 
 @pytest.fixture(autouse=True)
-def on_a_server():
+def skip_on_sqlite():
     if connection.vendor == "sqlite":
         pytest.skip("no line to a file breaks")
 
 
 @pytest.fixture
 def leases():
-    return Leases()
+    return TokenTracker()
 
 
 @pytest.fixture
 def claimer(leases):
-    return Claimer(options(), "host:1", leases, Awake(), DatabaseReach("default"))
+    return Claimer(
+        options(), "host:1", leases, NoSleepWakeup(), DatabaseReach("default")
+    )
 
 
 @pytest.fixture
-def late(monkeypatch):
-    """Make the first claim's answer be lost; yields what makes the server carry it out."""
-    real, lost = QUERYSET.claim, []
+def execute_lost_claim(monkeypatch):
+    """Make the first claim lose its connection, and return a function that executes it late."""
+    real, lost = JOB_QUERYSET_CLASS.claim, []
 
     def claim(self, *args, **kwargs):
         if not lost:
@@ -76,66 +78,64 @@ def late(monkeypatch):
         [(rows, args, kwargs)] = lost
         return real(rows, *args, **kwargs).jobs
 
-    monkeypatch.setattr(QUERYSET, "claim", claim)
+    monkeypatch.setattr(JOB_QUERYSET_CLASS, "claim", claim)
     return carry_out
 
 
-def test_what_a_lost_claim_took_after_the_look_for_it_is_given_back(
-    claimer, leases, late
+def test_jobs_claimed_after_recovery_query_are_released(
+    claimer, leases, execute_lost_claim
 ):
     job = JobFactory(queue="default")
     assert claimer.claim(4) is None
-    assert claimer.claim(4).jobs == []  # the look for what it took
-    [taken] = late()
-    assert (
-        taken.token in leases.kept
-    )  # should the worker die now, it is given back, too
+    assert claimer.claim(4).jobs == []  # queries for the lost claim's jobs
+    [taken] = execute_lost_claim()
+    assert taken.token in leases.tokens  # so they are released if the worker dies
     [claimed] = claimer.claim(4).jobs
     assert (claimed.id, claimed.claims, claimed.recoveries) == (job.id, 2, 0)
     assert claimed.token != taken.token
-    assert leases.kept == {claimed.token}
+    assert leases.tokens == {claimed.token}
 
 
-def test_a_row_that_is_locked_meanwhile_is_given_back_later(claimer, leases, late):
+def test_locked_row_is_released_later(claimer, leases, execute_lost_claim):
     first, second = JobFactory.create_batch(2, queue="default")
     claimer.claim(4)
     claimer.claim(4)
-    token = {job.token for job in late()}.pop()
+    token = {job.token for job in execute_lost_claim()}.pop()
     with locked([first]):
         assert [job.id for job in claimer.claim(4).jobs] == [second.id]
-        assert token in leases.kept
+        assert token in leases.tokens
     assert [job.id for job in claimer.claim(4).jobs] == [first.id]
-    assert token not in leases.kept
+    assert token not in leases.tokens
 
 
-def test_a_token_is_kept_until_the_server_has_ended_the_statement(
-    claimer, leases, late, monkeypatch
+def test_token_is_kept_until_statement_timeout(
+    claimer, leases, execute_lost_claim, monkeypatch
 ):
-    """And an idle worker looks again when that time is over."""
+    """An idle worker polls again once the statement timeout has passed."""
     now = [clock.now()]
     monkeypatch.setattr("django_leasequeue.clock.now", lambda: now[0])
     claimer.claim(4)
-    [token] = leases.kept
+    [token] = leases.tokens
     claimer.claim(4)
     bound = statement_timeout.longest_statement()
     assert 0 < claimer.claim(4).due_in <= bound
-    assert token in leases.kept
+    assert token in leases.tokens
     now[0] += bound
     assert claimer.claim(4).due_in is None
-    assert token not in leases.kept
+    assert token not in leases.tokens
 
 
-def test_the_last_look_is_at_the_end(claimer, late):
+def test_close_releases_late_claimed_jobs(claimer, execute_lost_claim):
     job = JobFactory(queue="default")
     claimer.claim(4)
     claimer.claim(4)
-    late()
+    execute_lost_claim()
     claimer.close()
     assert row(job)["status"] == Status.PENDING
 
 
-def test_without_a_lost_claim_nothing_is_looked_for(claimer):
-    claimer.claim(4)  # with a look for leases that are past
+def test_no_extra_query_without_lost_claim(claimer):
+    claimer.claim(4)  # includes the check for expired leases
     with statements() as sent:
         claimer.claim(4)
     assert len(sent) == 1
@@ -144,16 +144,22 @@ def test_without_a_lost_claim_nothing_is_looked_for(claimer):
 @pytest.mark.skipif(
     connection.vendor != "postgresql", reason="others roll back when the line breaks"
 )
-def test_a_claim_that_waits_for_a_lock_when_its_line_breaks(leases):
-    """PostgreSQL doesn't notice, and commits it when it gets the lock."""
+def test_connection_breaks_while_claim_waits_for_lock(leases):
+    """PostgreSQL doesn't notice the disconnect, and commits once it gets the lock."""
     job = JobFactory(queue="default")
-    claimer = Claimer(options(), "host:1", leases, Awake(), DatabaseReach("default"))
-    lines = []
+    claimer = Claimer(
+        options(), "host:1", leases, NoSleepWakeup(), DatabaseReach("default")
+    )
+    worker_connections = []
 
     def claim():
-        lines.append(connections["default"])
-        found = claimer.claim(4)
-        return None if found is None else [(one.id, one.claims) for one in found.jobs]
+        worker_connections.append(connections["default"])
+        result = claimer.claim(4)
+        return (
+            None
+            if result is None
+            else [(claimed.id, claimed.claims) for claimed in result.jobs]
+        )
 
     with caller() as holder, caller() as worker:
         assert worker.do(claim) == [(job.id, 1)]  # opens its connection
@@ -164,7 +170,9 @@ def test_a_claim_that_waits_for_a_lock_when_its_line_breaks(leases):
         holder.do(lambda: _execute("LOCK TABLE leasequeue_job IN SHARE MODE"))
         lost = worker.start(claim)
         worker.wait_until_blocked()
-        with socket.socket(fileno=os.dup(lines[0].connection.fileno())) as line:
+        with socket.socket(
+            fileno=os.dup(worker_connections[0].connection.fileno())
+        ) as line:
             line.shutdown(socket.SHUT_RDWR)
         assert lost.result(60) is None
         assert worker.do(claim) == []

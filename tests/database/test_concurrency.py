@@ -1,4 +1,4 @@
-"""Concurrency keys: who gets a slot, in which order, what frees it and who comes next."""
+"""Tests for concurrency keys: acquiring slots, ordering, and freeing slots."""
 
 import datetime as dt
 import uuid
@@ -30,12 +30,12 @@ MINUTE = dt.timedelta(minutes=1)
 ERROR = {"message": "as asked"}
 
 
-def keyed(key="k", limit=1, **given):
-    return JobFactory(concurrency_key=key, concurrency_limit=limit, **given)
+def create_keyed_job(key="k", limit=1, **fields):
+    return JobFactory(concurrency_key=key, concurrency_limit=limit, **fields)
 
 
-def several(count, key="k", limit=1, **given):
-    return [keyed(key, limit, **given) for _ in range(count)]
+def create_keyed_jobs(count, key="k", limit=1, **fields):
+    return [create_keyed_job(key, limit, **fields) for _ in range(count)]
 
 
 def settle(job, outcome=None):
@@ -43,8 +43,8 @@ def settle(job, outcome=None):
     assert settled.verdict.value == "written"
 
 
-def end_unheard(job):
-    """End a job's run as if its worker had died right after the commit."""
+def finish_without_unblocking(job):
+    """Finish a job without waking the next, as if its worker died right after committing."""
     Job.objects.filter(pk=job.pk).update(
         status=Status.FAILED,
         finished_at=DatabaseNow(),
@@ -53,30 +53,30 @@ def end_unheard(job):
     )
 
 
-def blocked(*jobs):
+def blocked_values(*jobs):
     return [row(job)["blocked"] for job in jobs]
 
 
-# --- Who may start
+# --- Acquiring a slot
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3, 7])
-def test_no_more_start_than_may(limit):
-    """And the others are out of the way of later claims."""
-    jobs = several(5, limit=limit)
+def test_limit_caps_running_jobs(limit):
+    """The remaining jobs are marked as blocked, so later claims skip them."""
+    jobs = create_keyed_jobs(5, limit=limit)
     first = claim()
     assert ids(first) == ids(jobs[:limit])
-    assert blocked(*jobs) == [0] * min(limit, 5) + [1] * max(5 - limit, 0)
+    assert blocked_values(*jobs) == [0] * min(limit, 5) + [1] * max(5 - limit, 0)
     assert claim() == []
 
 
-def test_one_at_a_time_to_the_end_and_in_order():
-    """By priority, then by time, then by id; each starts as the one before has ended."""
+def test_jobs_run_one_at_a_time_in_order():
+    """Each job starts when the previous one ends, ordered by priority, run_at and id."""
     low, late, soon, high = (
-        keyed(priority=-1),
-        keyed(run_at=DatabaseNow(-10)),
-        keyed(run_at=DatabaseNow(-20)),
-        keyed(priority=1),
+        create_keyed_job(priority=-1),
+        create_keyed_job(run_at=DatabaseNow(-10)),
+        create_keyed_job(run_at=DatabaseNow(-20)),
+        create_keyed_job(priority=1),
     )
     started = []
     for _ in range(4):
@@ -88,63 +88,77 @@ def test_one_at_a_time_to_the_end_and_in_order():
     assert set(Job.objects.values_list("status", "blocked")) == {("succeeded", 0)}
 
 
-def test_keys_do_not_mind_one_another():
-    jobs = [keyed("a"), keyed("A"), keyed("a "), JobFactory(), keyed("a")]
+def test_keys_are_independent():
+    jobs = [
+        create_keyed_job("a"),
+        create_keyed_job("A"),
+        create_keyed_job("a "),
+        JobFactory(),
+        create_keyed_job("a"),
+    ]
     assert ids(claim()) == ids(jobs[:4])
 
 
 def test_one_key_in_several_queues():
-    """The limit is the key's, whatever the queue, and each queue's next one may try."""
-    first, other, same = keyed(queue="a"), keyed(queue="b"), keyed(queue="a")
-    [held] = claim(queues="a,b")
-    assert held.id == first.pk
-    settle(held)
-    assert blocked(other, same) == [0, 0]
-    [held] = claim(queues="b")
-    assert held.id == other.pk
+    """A key's limit spans queues, and a free slot unblocks the next job of each queue."""
+    first, other, same = (
+        create_keyed_job(queue="a"),
+        create_keyed_job(queue="b"),
+        create_keyed_job(queue="a"),
+    )
+    [claimed] = claim(queues="a,b")
+    assert claimed.id == first.pk
+    settle(claimed)
+    assert blocked_values(other, same) == [0, 0]
+    [claimed] = claim(queues="b")
+    assert claimed.id == other.pk
     assert claim() == []
-    settle(held)
+    settle(claimed)
     assert ids(claim()) == [same.pk]
 
 
-def test_the_limit_that_counts_is_the_one_in_the_job_s_row():
-    """As after a deploy that changed it: each looks how many run before it joins them."""
-    wide, narrow, wide_again = keyed(limit=2), keyed(limit=1), keyed(limit=2)
+def test_each_job_uses_its_own_stored_limit():
+    """Limits can differ after a deploy. Each job compares the running count to its own."""
+    wide, narrow, wide_again = (
+        create_keyed_job(limit=2),
+        create_keyed_job(limit=1),
+        create_keyed_job(limit=2),
+    )
     assert ids(claim()) == [wide.pk, wide_again.pk]
-    assert blocked(narrow) == [1]
+    assert blocked_values(narrow) == [1]
 
 
-def test_163_a_distant_job_blocks_no_ready_one():
-    """Case 163: one due tomorrow, and another that waits for its retry, are not in the way."""
-    keyed(run_at=DatabaseNow(86400), priority=100)
-    ready = several(3)
-    [held] = claim()
-    settle(held, RetryLater(MINUTE, ERROR))
-    [held] = claim()
-    settle(held)
-    [held] = claim()
-    assert held.id == ready[2].pk
+def test_delayed_job_does_not_block_ready_job():
+    """Neither a job due tomorrow nor one awaiting a retry blocks ready jobs of its key."""
+    create_keyed_job(run_at=DatabaseNow(86400), priority=100)
+    ready = create_keyed_jobs(3)
+    [claimed] = claim()
+    settle(claimed, RetryLater(MINUTE, ERROR))
+    [claimed] = claim()
+    settle(claimed)
+    [claimed] = claim()
+    assert claimed.id == ready[2].pk
     assert row(ready[0])["blocked"] == 0
 
 
-def test_163_many_ready_jobs_run_one_at_a_time():
-    for expected in several(40):
-        [held] = claim(5)
-        assert held.id == expected.pk
-        settle(held)
+def test_many_ready_jobs_run_one_at_a_time():
+    for expected in create_keyed_jobs(40):
+        [claimed] = claim(5)
+        assert claimed.id == expected.pk
+        settle(claimed)
 
 
-def test_full_keys_hold_up_no_other_job_in_their_queue():
-    """However many there are, a claim of one finds the free job behind them."""
-    several(120)
+def test_full_key_does_not_block_other_jobs_in_queue():
+    """A claim for one job finds the job without a key behind many blocked jobs."""
+    create_keyed_jobs(120)
     free = JobFactory()
-    [held] = claim(1)
-    assert held.concurrency_key == "k"
+    [claimed] = claim(1)
+    assert claimed.concurrency_key == "k"
     assert ids(claim(1)) == [free.pk]
 
 
-def test_a_claim_marks_no_more_than_some_hundreds():
-    """One transaction stays short: the next ones go on."""
+def test_claim_blocks_bounded_number_of_jobs():
+    """The bound keeps each transaction short. Later claims mark the remaining jobs."""
     Job.objects.bulk_create(
         Job(
             task="tests.tasks.add",
@@ -164,36 +178,36 @@ def test_a_claim_marks_no_more_than_some_hundreds():
         assert 0 < marked <= 1300
 
 
-def test_a_key_without_a_limit_is_one_at_a_time():
-    """As if written by hand: it stops no claim."""
-    first, second = several(2, limit=None)
+def test_key_without_limit_defaults_to_one():
+    """A manually written row with a NULL limit doesn't break claims."""
+    first, second = create_keyed_jobs(2, limit=None)
     free = JobFactory()
-    [held, other] = claim()
-    assert [held.id, other.id] == [first.pk, free.pk]
-    assert blocked(second) == [1]
-    end_unheard(first)
+    [claimed, other] = claim()
+    assert [claimed.id, other.id] == [first.pk, free.pk]
+    assert blocked_values(second) == [1]
+    finish_without_unblocking(first)
     Job.objects.call_forgotten()
     assert ids(claim()) == [second.pk]
 
 
-def test_no_run_is_changed_by_waits_and_calls():
-    """Each write of who waits names those that no worker runs."""
-    first, _ = several(2)
-    several(2, "many", limit=2, queue="x")
+def test_blocking_and_unblocking_never_update_running_jobs():
+    """Every UPDATE that blocks or unblocks jobs is restricted to jobs that aren't running."""
+    first, _ = create_keyed_jobs(2)
+    create_keyed_jobs(2, "many", limit=2, queue="x")
     with guarded():
         assert claim(1)[0].id == first.pk
         claim()
-        keyed(priority=5)
-    end_unheard(first)
+        create_keyed_job(priority=5)
+    finish_without_unblocking(first)
     with guarded():
         Job.objects.call_forgotten()
         settle(claim(1)[0])
 
 
-# --- What frees a slot
+# --- Freeing a slot
 
 
-ENDS = {
+OUTCOMES = {
     "succeeded": (Succeeded("1"), Status.SUCCEEDED),
     "failed": (Failed(ERROR), Status.FAILED),
     "retried": (RetryLater(MINUTE, ERROR), Status.PENDING),
@@ -202,48 +216,48 @@ ENDS = {
 }
 
 
-@pytest.mark.parametrize("name", ENDS)
+@pytest.mark.parametrize("name", OUTCOMES)
 def test_every_outcome_frees_the_slot(name):
-    outcome, status = ENDS[name]
-    first, second = several(2)
-    [held] = claim()
+    outcome, status = OUTCOMES[name]
+    first, second = create_keyed_jobs(2)
+    [claimed] = claim()
     assert claim() == []
-    settle(held, outcome)
+    settle(claimed, outcome)
     assert row(first)["status"] == status
-    assert blocked(second) == [0]
+    assert blocked_values(second) == [0]
     assert ids(claim()) == [second.pk]
 
 
-def test_a_job_given_back_starts_again_before_those_that_came_later():
-    first, second = several(2)
-    [held] = claim()
+def test_released_job_restarts_before_later_jobs():
+    first, second = create_keyed_jobs(2)
+    [claimed] = claim()
     claim()
-    settle(held, Released())
+    settle(claimed, Released())
     assert ids(claim()) == [first.pk]
-    assert blocked(second) == [1]
+    assert blocked_values(second) == [1]
 
 
-def test_a_release_frees_the_slot():
-    first, _ = several(2)
-    [held] = claim()
+def test_release_frees_slot():
+    first, _ = create_keyed_jobs(2)
+    [claimed] = claim()
     claim()
-    assert Job.objects.release(held.token) == {first.pk}
+    assert Job.objects.release(claimed.token) == {first.pk}
     assert ids(claim()) == [first.pk]
 
 
-def test_a_release_of_a_job_to_be_cancelled_calls_the_next():
-    first, second = several(2)
-    [held] = claim()
+def test_releasing_cancel_requested_job_unblocks_next():
+    first, second = create_keyed_jobs(2)
+    [claimed] = claim()
     claim()
     Job.objects.filter(pk=first.pk).update(cancel_requested_at=DatabaseNow())
-    Job.objects.release(held.token)
+    Job.objects.release(claimed.token)
     assert row(first)["status"] == Status.CANCELLED
     assert ids(claim()) == [second.pk]
 
 
-def test_050_a_lease_that_is_past_frees_the_slot_once():
-    """Case 050: what the late worker says then changes nothing, round after round."""
-    jobs = several(3, limit=2)
+def test_expired_lease_frees_slot_only_once():
+    """A late settle or release by the old worker changes nothing, however often it occurs."""
+    jobs = create_keyed_jobs(3, limit=2)
     for _ in range(5):
         late = claim()
         assert len(late) == 2
@@ -253,151 +267,154 @@ def test_050_a_lease_that_is_past_frees_the_slot_once():
             [settled] = Job.objects.settle([(job, Succeeded("1"))])
             assert settled.verdict.value == "lost"
         assert Job.objects.release(late[0].token) == set()
-        claim(0)  # which recovers them
+        claim(0)  # recovers the expired jobs
     assert {row(job)["status"] for job in jobs} == {"pending"}
 
 
-def test_a_lease_that_is_past_frees_the_slot_of_a_queue_that_no_worker_takes():
-    """Recovery of its job is for workers of its queue; its key is not only theirs."""
-    keyed(queue="deserted")
+def test_expired_lease_in_unserved_queue_frees_slot():
+    """Only workers of its queue recover the job, but other queues share its key."""
+    create_keyed_job(queue="deserted")
     [_] = claim()
-    second = keyed()
+    second = create_keyed_job()
     assert claim(queues="default") == []
     end_leases(Job.objects.all())
     Job.objects.call_forgotten()
     assert ids(claim(queues="default")) == [second.pk]
 
 
-def test_a_job_whose_row_is_gone_holds_nothing():
-    first, second = several(2)
+def test_deleted_job_holds_no_slot():
+    first, second = create_keyed_jobs(2)
     claim()
     first.delete()
     Job.objects.call_forgotten()
     assert ids(claim()) == [second.pk]
 
 
-def test_a_rerun_starts_when_its_turn_comes():
-    first, second = several(2)
-    [held] = claim()
+def test_rerun_waits_for_its_turn():
+    first, second = create_keyed_jobs(2)
+    [claimed] = claim()
     Job.objects.filter(pk=first.pk).update(rerun=True)
-    settle(held)
+    settle(claimed)
     assert row(first)["status"] == Status.PENDING
     assert ids(claim()) == [second.pk]
-    assert blocked(first) == [1]
+    assert blocked_values(first) == [1]
 
 
-def test_a_job_that_runs_again_with_another_key_holds_no_slot_of_the_first():
-    """By the number of its claim: what its last run held is free."""
-    first = keyed()
-    [held] = claim()
-    settle(held, Snoozed(dt.timedelta(0)))
+def test_job_reclaimed_with_new_key_holds_no_slot_of_old_key():
+    """A slot is tied to the job's claim count, so the previous run's slot is free."""
+    first = create_keyed_job()
+    [claimed] = claim()
+    settle(claimed, Snoozed(dt.timedelta(0)))
     Job.objects.filter(pk=first.pk).update(concurrency_key="other")
     assert ids(claim()) == [first.pk]
-    second = keyed()
+    second = create_keyed_job()
     assert ids(claim()) == [second.pk]
 
 
-def test_a_retry_by_hand_waits_for_its_turn():
-    first, second = several(2)
-    [held] = claim()
-    settle(held)
-    [held] = claim()
-    assert held.id == second.pk
+def test_manual_retry_waits_for_its_turn():
+    first, second = create_keyed_jobs(2)
+    [claimed] = claim()
+    settle(claimed)
+    [claimed] = claim()
+    assert claimed.id == second.pk
     first.refresh_from_db()
     first.retry()
     assert claim() == []
-    assert blocked(first) == [1]
-    settle(held)
+    assert blocked_values(first) == [1]
+    settle(claimed)
     assert ids(claim()) == [first.pk]
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_cancel_of_the_one_that_was_called_calls_the_next():
-    _, second, third = several(3)
-    [held] = claim()
+def test_cancelling_unblocked_job_unblocks_next():
+    _, second, third = create_keyed_jobs(3)
+    [claimed] = claim()
     claim()
-    settle(held)
-    assert blocked(second, third) == [0, 1]
+    settle(claimed)
+    assert blocked_values(second, third) == [0, 1]
     Job.objects.filter(pk=second.pk).cancel()
-    assert blocked(second, third) == [0, 0]
+    assert blocked_values(second, third) == [0, 0]
     assert ids(claim()) == [third.pk]
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_cancelled_job_waits_for_nothing():
-    _, second = several(2)
+def test_cancel_clears_blocked_flag():
+    _, second = create_keyed_jobs(2)
     claim()
     claim()
     assert Job.objects.filter(pk=second.pk).cancel().cancelled == {second.pk}
-    assert blocked(second) == [0]
+    assert blocked_values(second) == [0]
 
 
-# --- In order, whatever happens
+# --- Ordering
 
 
-def test_a_newcomer_does_not_overtake_those_that_wait():
-    """A slot that came free is for the first of them, even if no worker has called it yet."""
-    first, second = several(2)
-    [held] = claim()
+def test_new_job_does_not_overtake_blocked_jobs():
+    """A free slot goes to the first blocked job, even if no worker has unblocked it yet."""
+    first, second = create_keyed_jobs(2)
+    [claimed] = claim()
     claim()
-    end_unheard(first)
-    third = keyed()
-    [held] = claim()
-    assert held.id == second.pk
-    assert blocked(third) == [1]
+    finish_without_unblocking(first)
+    third = create_keyed_job()
+    [claimed] = claim()
+    assert claimed.id == second.pk
+    assert blocked_values(third) == [1]
 
 
-def test_a_more_urgent_newcomer_goes_first():
-    several(2)
-    [held] = claim()
+def test_new_job_with_higher_priority_goes_first():
+    create_keyed_jobs(2)
+    [claimed] = claim()
     claim()
-    urgent = keyed(priority=10)
-    settle(held)
+    urgent = create_keyed_job(priority=10)
+    settle(claimed)
     assert ids(claim()) == [urgent.pk]
 
 
-# --- The worker's looks
+# --- The worker's periodic sweep for jobs left blocked
 
 
-def test_a_job_that_was_never_woken_is_found():
-    """As if the worker had died between its commit and the call."""
-    first, second = several(2)
+def test_sweep_unblocks_job_that_was_never_woken():
+    """This simulates a worker that died after its commit, before unblocking the next job."""
+    first, second = create_keyed_jobs(2)
     claim()
     claim()
-    end_unheard(first)
+    finish_without_unblocking(first)
     assert claim() == []
     assert Job.objects.call_forgotten() == ("", True)
-    assert blocked(second) == [0]
+    assert blocked_values(second) == [0]
 
 
-def test_what_waits_in_a_queue_that_no_worker_takes_hides_no_other():
-    """Its job allows one at a time, so that nothing is free for it; the others allow three."""
-    keyed(queue="z", limit=3)
+def test_blocked_job_in_unserved_queue_does_not_hide_others():
+    """The unserved job has a limit of 1 and so no free slot. The others have a limit of 3."""
+    create_keyed_job(queue="z", limit=3)
     claim()
-    untaken, *others = keyed(queue="a"), *several(2, queue="z", limit=3)
+    untaken, *others = (
+        create_keyed_job(queue="a"),
+        *create_keyed_jobs(2, queue="z", limit=3),
+    )
     Job.objects.pending().update(blocked=1)
     Job.objects.call_forgotten()
-    assert blocked(*others) == [0, 0]
-    # And it starts no sooner for having been called.
+    assert blocked_values(*others) == [0, 0]
+    # Being unblocked doesn't let the unserved job exceed its limit.
     assert ids(claim(queues="a")) == []
-    assert blocked(untaken) == [1]
+    assert blocked_values(untaken) == [1]
 
 
-def test_a_look_calls_only_once_for_a_slot():
-    """While all workers are busy, the queue is not emptied into the way of others."""
-    first, *others = several(4)
+def test_sweep_unblocks_one_job_per_free_slot():
+    """While all workers are busy, repeated sweeps don't unblock the whole backlog."""
+    first, *others = create_keyed_jobs(4)
     claim()
     claim()
-    end_unheard(first)
+    finish_without_unblocking(first)
     for _ in range(3):
         Job.objects.call_forgotten()
-    assert sorted(blocked(*others)) == [0, 1, 1]
+    assert sorted(blocked_values(*others)) == [0, 1, 1]
 
 
-def test_a_look_goes_through_many_keys_in_steps(monkeypatch):
+def test_sweep_pages_through_keys(monkeypatch):
     monkeypatch.setattr(slots, "KEYS", 2)
     for key in "abcde":
-        keyed(key)
+        create_keyed_job(key)
     claim()
     after, seen = Job.objects.call_forgotten()
     assert (after, seen) == ("b", True)
@@ -406,19 +423,19 @@ def test_a_look_goes_through_many_keys_in_steps(monkeypatch):
     assert Job.objects.call_forgotten(after) == ("", True)
 
 
-def test_a_look_without_any_keys_is_two_statements():
+def test_sweep_without_keys_takes_two_queries():
     with statements() as seen:
         assert Job.objects.call_forgotten() == ("", False)
     assert len(seen) == 2
 
 
 @pytest.mark.parametrize("others", [0, 3])
-def test_removed_slots_are_made_again(others, monkeypatch):
-    """With those who have them, wherever their keys are among the others."""
+def test_deleted_slots_row_is_recreated(others, monkeypatch):
+    """The row is rebuilt with its holders, wherever its key sorts among the others."""
     monkeypatch.setattr(slots, "KEYS", 2)
-    running, waiting = several(2, "m", limit=1)
+    running, waiting = create_keyed_jobs(2, "m", limit=1)
     for key in "axz"[:others]:
-        several(2, key)
+        create_keyed_jobs(2, key)
     claim()
     Slots.objects.filter(key="m").delete()
 
@@ -429,19 +446,19 @@ def test_removed_slots_are_made_again(others, monkeypatch):
         return Slots.objects.filter(key="m").exists()
 
     eventually(look)
-    assert claim() == [] and blocked(waiting) == [1]
-    end_unheard(running)
+    assert claim() == [] and blocked_values(waiting) == [1]
+    finish_without_unblocking(running)
     look()
     assert ids(claim())[-1:] == [waiting.pk]
 
 
 def test_unused_slots_are_removed(monkeypatch):
     for key in "abc":
-        keyed(key)
-    [held, other, waited_for] = claim()
-    keyed("c")
+        create_keyed_job(key)
+    [claimed, other, waited_for] = claim()
+    create_keyed_job("c")
     claim()
-    settle(held)
+    settle(claimed)
     Slots.objects.update(used_at=DatabaseNow(-7200))
     end_leases(Job.objects.filter(pk=waited_for.id))
     assert Job.objects.prune_slots() == 1
@@ -450,19 +467,19 @@ def test_unused_slots_are_removed(monkeypatch):
     assert Job.objects.prune_slots() == 0
 
 
-# --- One job by its id
+# --- Claiming a job by id
 
 
 def claim_job(job):
     return Job.objects.claim_job(job.pk, uuid.uuid4(), WORKER)
 
 
-def test_a_claim_of_one_job_needs_a_slot():
-    """It waits for no other's turn, but never makes one too many; and marks nothing."""
-    first, second, third = several(3)
+def test_claim_job_needs_free_slot():
+    """claim_job() ignores the order, but respects the limit and marks no job as blocked."""
+    first, second, third = create_keyed_jobs(3)
     assert claim_job(second).id == second.pk
     assert claim_job(third) is None
-    assert blocked(first, third) == [0, 0]
+    assert blocked_values(first, third) == [0, 0]
     assert claim() == []
     assert claim_job(first) is None
     end_leases(Job.objects.all())
@@ -470,15 +487,15 @@ def test_a_claim_of_one_job_needs_a_slot():
     assert row(third)["blocked"] == 0
 
 
-# --- What jobs without a key pay
+# --- Overhead for jobs without a key
 
 
-def test_a_claim_of_jobs_without_a_key_is_two_statements():
-    """Where a statement can be enough: the look, and the claim itself, in autocommit mode."""
+def test_claim_without_keys_takes_two_statements():
+    """One query finds the jobs and one claims them. MySQL needs a third statement."""
     JobFactory()
-    for job in several(2):
+    for job in create_keyed_jobs(2):
         job.delete()
-    keyed(run_at=DatabaseNow(3600)).delete()
+    create_keyed_job(run_at=DatabaseNow(3600)).delete()
     with statements() as seen:
         [_] = claim(expired=False)
     sent = [sql for sql in seen if "SAVEPOINT" not in sql]
@@ -486,38 +503,38 @@ def test_a_claim_of_jobs_without_a_key_is_two_statements():
 
 
 @pytest.mark.skipif(connection.vendor == "mysql", reason="always looks at keys")
-def test_a_job_with_a_key_is_never_taken_without_a_look_at_its_slots(monkeypatch):
-    """As when it comes after the look that says that there is none."""
-    usual = db.lanes
+def test_keyed_job_is_never_claimed_without_slot_check(monkeypatch):
+    """This simulates a keyed job that arrives just after the query that found none."""
+    get_lanes = db.lanes
     monkeypatch.setattr(
         db,
         "lanes_and_lines",
-        lambda *given: (
-            [lane._replace(may_have_keys=False) for lane in usual(*given)],
+        lambda *fields: (
+            [lane._replace(may_have_keys=False) for lane in get_lanes(*fields)],
             None,
         ),
     )
-    late, plain = keyed(), JobFactory()
+    late, plain = create_keyed_job(), JobFactory()
     assert ids(claim()) == [plain.pk]
     assert row(late)["status"] == Status.PENDING
 
 
-def test_claim_says_whether_there_were_keys():
+def test_claim_result_reports_keyed_jobs():
     JobFactory()
     one = Job.objects.claim(QueueSelection(), 5, uuid.uuid4(), WORKER)
     assert not one.keyed
-    keyed()
+    create_keyed_job()
     assert Job.objects.claim(QueueSelection(), 5, uuid.uuid4(), WORKER).keyed
 
 
-# --- Broken rows
+# --- Corrupt rows
 
 
 @pytest.mark.parametrize(
     "noted", [None, 7, "x", [1], [[1]], [["a", "b"]], [[1, 2, 3]], {"a": 1}], ids=str
 )
-def test_what_was_written_by_hand_takes_no_slot(noted):
-    job = keyed()
+def test_malformed_holders_take_no_slot(noted):
+    job = create_keyed_job()
     Slots.objects.create(key="k", holders=noted or [], used_at=DatabaseNow())
     assert ids(claim()) == [job.pk]
     assert slots.holders(Job.objects.all(), "k") == [job.pk]
@@ -526,15 +543,15 @@ def test_what_was_written_by_hand_takes_no_slot(noted):
 # --- supersedes
 
 
-def newest(**options):
+def superseding_task(**options):
     concurrency = Concurrency("doc:{number}", supersedes=True)
     return temporary_task(
         lambda number: number, name="newest", concurrency=concurrency, **options
     )
 
 
-def test_a_newer_job_cancels_older_ones_that_wait():
-    with newest() as task:
+def test_newer_job_cancels_older_pending_jobs():
+    with superseding_task() as task:
         running, _ = task.dispatch(1)
         [_] = claim()
         waiting, _ = task.dispatch(1)
@@ -548,15 +565,15 @@ def test_a_newer_job_cancels_older_ones_that_wait():
     assert {row(job)["status"] for job in (other, last)} == {Status.PENDING}
 
 
-def test_of_a_batch_the_last_of_each_key_is_left():
-    with newest() as task:
-        done = Job.objects.dispatch_many([task.spec(n) for n in (1, 2, 1, 2, 3)])
-    statuses = [row(job)["status"] for job, _ in done]
+def test_batch_keeps_last_job_of_each_key():
+    with superseding_task() as task:
+        results = Job.objects.dispatch_many([task.spec(n) for n in (1, 2, 1, 2, 3)])
+    statuses = [row(job)["status"] for job, _ in results]
     assert statuses == ["cancelled", "cancelled", "pending", "pending", "pending"]
 
 
-def test_a_dispatch_that_is_rolled_back_supersedes_nothing():
-    with newest() as task:
+def test_rolled_back_dispatch_supersedes_nothing():
+    with superseding_task() as task:
         old, _ = task.dispatch(1)
         with transaction.atomic():
             task.dispatch(1)
@@ -564,9 +581,9 @@ def test_a_dispatch_that_is_rolled_back_supersedes_nothing():
         assert row(old)["status"] == Status.PENDING
 
 
-def test_a_dispatch_that_its_dedup_id_answers_supersedes_nothing():
-    """Dedup comes first: only a job that is really added takes the place of others."""
-    with newest() as task:
+def test_deduplicated_dispatch_supersedes_nothing():
+    """Deduplication comes first, so only a job that is actually added supersedes others."""
+    with superseding_task() as task:
         old, _ = task.using(dedup="d").dispatch(1)
         same, outcome = task.using(dedup="d").dispatch(1)
         assert (same.pk, outcome) == (old.pk, "skipped")
@@ -575,38 +592,38 @@ def test_a_dispatch_that_its_dedup_id_answers_supersedes_nothing():
     assert row(old)["status"] == Status.CANCELLED
 
 
-def test_a_waiting_job_that_is_replaced_gets_the_key_of_its_new_arguments():
-    """And need not wait for a slot of the old one; one that waits for a group still does."""
+def test_replaced_job_gets_key_of_new_arguments():
+    """The job stops waiting for the old key's slot, but keeps waiting for a group."""
     first, later = Dedup("d", replace=True), Dedup("e", replace=True)
     with temporary_task(lambda n: n, concurrency="doc:{n}") as task:
         task.dispatch(1)
         [_] = claim()
         waiting, _ = task.using(dedup=first).dispatch(1)
         claim()
-        assert blocked(waiting) == [1]
+        assert blocked_values(waiting) == [1]
         task.using(queue="x", group="g", concurrency=None).dispatch(3)
         after, _ = task.using(dedup=later, after_group="g").dispatch(1)
         job, outcome = task.using(dedup=first).dispatch(2)
         assert (job.pk, outcome) == (waiting.pk, "replaced")
         with transaction.atomic():
-            [done] = Job.objects.dispatch_many([task.using(dedup=later).spec(2)])
-        assert done[1] == "replaced"
+            [results] = Job.objects.dispatch_many([task.using(dedup=later).spec(2)])
+        assert results[1] == "replaced"
     assert [row(one)["concurrency_key"] for one in (waiting, after)] == ["doc:2"] * 2
-    assert blocked(waiting, after) == [0, 2]
+    assert blocked_values(waiting, after) == [0, 2]
     assert ids(claim(queues="default")) == [waiting.pk]
 
 
-def test_a_waiting_job_that_is_put_off_holds_up_no_other():
-    """It does not stand among those that are called, before others that are due."""
+def test_postponed_job_does_not_block_others():
+    """A postponed job is no longer blocked, so it isn't woken ahead of due jobs."""
     later = Dedup("d", replace=True, postpone=True)
     with temporary_task(lambda n: n, concurrency="k") as task:
         task.using(priority=9).dispatch(1)
-        [held] = claim()
+        [claimed] = claim()
         put_off, _ = task.using(priority=5, dedup=later).dispatch(2)
         last, _ = task.dispatch(3)
         claim()
-        assert blocked(put_off, last) == [1, 1]
+        assert blocked_values(put_off, last) == [1, 1]
         task.using(priority=5, dedup=later, delay=3600).dispatch(2)
-    assert blocked(put_off, last) == [0, 1]
-    settle(held)
+    assert blocked_values(put_off, last) == [0, 1]
+    settle(claimed)
     assert ids(claim()) == [last.pk]

@@ -1,4 +1,4 @@
-"""worker.run.connection_threads: the connections of `async def` tasks, and who gets them next."""
+"""Tests for reusing threads and their database connections between async tasks."""
 
 import asyncio
 import threading
@@ -22,26 +22,26 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 async def arun(function, threads):
-    """Run a function as the task of a job, in this event loop."""
+    """Run a function as a job's task in the current event loop."""
     job = claimed()
     with registered(function):
         return await runner.arun(job, context_of(job), threads)
 
 
-def driver():
+def raw_connection():
     connection.ensure_connection()
     return connection.connection
 
 
 @pytest.fixture
 def threads():
-    made = ConnectionThreads()
-    yield made
-    made.close()
+    pool = ConnectionThreads()
+    yield pool
+    pool.close()
 
 
-def drivers_of(threads, *jobs):
-    """Run coroutine functions one after the other; return the driver's connections they had."""
+def raw_connections_used(threads, *jobs):
+    """Run coroutine functions in sequence and return the raw connection each one used."""
 
     async def work():
         seen = []
@@ -49,7 +49,7 @@ def drivers_of(threads, *jobs):
 
             async def task(job=job):
                 await job()
-                seen.append(await sync_to_async(driver)())
+                seen.append(await sync_to_async(raw_connection)())
 
             await arun(task, threads)
         return seen
@@ -61,7 +61,7 @@ async def write():
     await Effect.objects.acreate(name="a")
 
 
-async def change():
+async def modify_connection():
     await sync_to_async(leave_autocommit_off)()
 
 
@@ -69,30 +69,30 @@ def leave_autocommit_off():
     transaction.set_autocommit(False)
 
 
-async def nothing():
+async def noop():
     pass
 
 
-def test_the_next_job_has_the_connection_of_the_last(threads):
-    first, second, third = drivers_of(threads, write, write, nothing)
+def test_next_job_reuses_connection(threads):
+    first, second, third = raw_connections_used(threads, write, write, noop)
     assert first is second is third
 
 
-def test_but_for_one_that_a_task_has_changed(threads):
-    first, second = drivers_of(threads, change, write)
+def test_connection_modified_by_task_is_not_reused(threads):
+    first, second = raw_connections_used(threads, modify_connection, write)
     assert first is not second
 
 
-def test_a_thread_that_comes_back_after_the_close_ends_too(threads):
+def test_thread_returned_after_close_is_shut_down(threads):
     thread = threads.take()
-    used = thread.submit(lambda: (driver(), connections["default"])[1]).result()
+    used = thread.submit(lambda: (raw_connection(), connections["default"])[1]).result()
     threads.close()
     assert used.connection is not None
     threads.give_back(thread)
     eventually(lambda: used.connection is None)
 
 
-def test_jobs_at_one_time_have_each_its_own(threads):
+def test_concurrent_jobs_get_separate_threads(threads):
     async def work():
         barrier = asyncio.Barrier(3)
         seen = []
@@ -113,12 +113,12 @@ def test_jobs_at_one_time_have_each_its_own(threads):
     assert set(first) == set(second)
 
 
-def test_a_job_that_uses_no_connection_takes_no_thread(threads, monkeypatch):
+def test_job_without_database_access_takes_no_thread(threads, monkeypatch):
     monkeypatch.setattr(ConnectionThreads, "take", None)
-    assert asyncio.run(arun(nothing, threads)) == Succeeded("null")
+    assert asyncio.run(arun(noop, threads)) == Succeeded("null")
 
 
-def test_what_one_leaves_open_is_not_the_next_one_s(threads):
+def test_open_transaction_does_not_leak_to_next_job(threads):
     async def leave():
         await sync_to_async(transaction.atomic().__enter__)()
         await write()
@@ -132,7 +132,7 @@ def test_what_one_leaves_open_is_not_the_next_one_s(threads):
     assert Effect.objects.count() == 1
 
 
-def test_a_thread_that_no_job_takes_for_a_moment_ends(threads, monkeypatch):
+def test_idle_thread_is_shut_down(threads, monkeypatch):
     monkeypatch.setattr(connection_threads, "IDLE", 0)
 
     async def work():
@@ -143,7 +143,7 @@ def test_a_thread_that_no_job_takes_for_a_moment_ends(threads, monkeypatch):
             seen.append(await sync_to_async(lambda: connections["default"])())
 
         await arun(task, threads)
-        # The thread's own timer was set before this one.
+        # The thread's idle timer was set before this timer, so it fires first.
         over = asyncio.Event()
         asyncio.get_running_loop().call_later(0, over.set)
         await over.wait()
@@ -154,18 +154,18 @@ def test_a_thread_that_no_job_takes_for_a_moment_ends(threads, monkeypatch):
     eventually(lambda: used.connection is None)
 
 
-def test_a_cancelled_run_hands_on_no_connection(threads):
+def test_connection_of_cancelled_run_is_not_reused(threads):
     async def work():
         seen = []
         reached = asyncio.Event()
 
         async def wait():
-            seen.append(await sync_to_async(driver)())
+            seen.append(await sync_to_async(raw_connection)())
             reached.set()
             await asyncio.Event().wait()
 
         async def task():
-            seen.append(await sync_to_async(driver)())
+            seen.append(await sync_to_async(raw_connection)())
 
         running = asyncio.create_task(arun(wait, threads))
         await reached.wait()
@@ -179,18 +179,18 @@ def test_a_cancelled_run_hands_on_no_connection(threads):
     assert first is not second
 
 
-def test_a_thread_that_is_still_busy_is_given_to_no_other_run(threads, monkeypatch):
-    """As with a call that timed out in the coroutine: it goes on, and its run waits for it."""
-    is_there, goes_on = threading.Event(), threading.Event()
+def test_busy_thread_is_not_given_to_another_run(threads, monkeypatch):
+    """A sync call that timed out in the coroutine keeps running, and its run waits for it."""
+    entered, proceed = threading.Event(), threading.Event()
     leave = CoroutineConnections.__aexit__
 
     def block():
-        is_there.set()
-        assert goes_on.wait(DEADLINE)
+        entered.set()
+        assert proceed.wait(DEADLINE)
 
     async def give_up():
         call = asyncio.create_task(sync_to_async(block)())
-        await asyncio.to_thread(is_there.wait, DEADLINE)
+        await asyncio.to_thread(entered.wait, DEADLINE)
         call.cancel()
 
     async def work():
@@ -204,7 +204,7 @@ def test_a_thread_that_is_still_busy_is_given_to_no_other_run(threads, monkeypat
         running = asyncio.create_task(arun(give_up, threads))
         await is_leaving.wait()
         free_meanwhile = list(threads._free)
-        goes_on.set()
+        proceed.set()
         await running
         return free_meanwhile, len(threads._free)
 

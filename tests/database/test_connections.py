@@ -1,4 +1,4 @@
-"""worker.connections and worker.forks: what a job does to its connections ends with it."""
+"""Tests that a job's changes to its database connections don't outlive the job."""
 
 import contextlib
 import logging
@@ -29,15 +29,17 @@ from tests.models import Effect
 from tests.support.helpers import eventually, failing, in_thread, together
 from tests.support.task_runs import arun, run
 
-# Connections as a worker's threads have them: in autocommit, not in a test's transaction.
+# Connections must be in autocommit mode, as in a worker, not in a test transaction.
 pytestmark = pytest.mark.django_db(transaction=True)
 
-FORKS = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+ignore_fork_warning = pytest.mark.filterwarnings(
+    "ignore:.*use of fork:DeprecationWarning"
+)
 
 
 @pytest.fixture(autouse=True)
-def kept_open(monkeypatch):
-    """As with CONN_MAX_AGE None: what a job leaves behind meets the next job."""
+def persistent_connections(monkeypatch):
+    """Set CONN_MAX_AGE to None, so that consecutive jobs share a connection."""
     for alias in connections:
         monkeypatch.setitem(connections[alias].settings_dict, "CONN_MAX_AGE", None)
         connections[alias].close()
@@ -48,7 +50,7 @@ def execute(sql, using="default"):
         cursor.execute(sql)
 
 
-def names():
+def effect_names():
     return sorted(Effect.objects.values_list("name", flat=True))
 
 
@@ -56,8 +58,8 @@ def write(name):
     Effect.objects.create(name=name)
 
 
-def is_clean():
-    """Whether the connection is in no transaction, and what it writes is committed."""
+def connection_is_clean():
+    """Return whether the connection is outside a transaction and commits its writes."""
     write("probe")
     with mock.patch.object(connection, "connection", connection.connection):
         seen = together(1, lambda _: Effect.objects.filter(name="probe").count())
@@ -72,41 +74,45 @@ def begin_and_write():
     write("lost")
 
 
-def enter_and_write():
+def enter_atomic_and_write():
     transaction.atomic().__enter__()
     write("lost")
 
 
-def switch_off_and_write():
+def disable_autocommit_and_write():
     transaction.set_autocommit(False)
     write("lost")
 
 
-LEFT = [begin_and_write, enter_and_write, switch_off_and_write]
+TRANSACTION_LEAKS = [
+    begin_and_write,
+    enter_atomic_and_write,
+    disable_autocommit_and_write,
+]
 
 
-@pytest.mark.parametrize("leave", LEFT)
-def test_case_082_a_transaction_left_open_is_rolled_back_and_fails_the_job(leave):
+@pytest.mark.parametrize("leave", TRANSACTION_LEAKS)
+def test_open_transaction_is_rolled_back_and_fails_job(leave):
     outcome = run(leave, max_attempts=2)
     assert isinstance(outcome, RetryLater)
     assert outcome.counted
     assert outcome.error["exception_class"].endswith("TransactionLeftOpen")
     assert "a transaction open on default" in outcome.error["message"]
-    assert names() == []
-    assert is_clean()
+    assert effect_names() == []
+    assert connection_is_clean()
 
 
-@pytest.mark.parametrize("leave", LEFT)
-def test_a_transaction_left_open_is_found_on_a_new_connection(leave):
+@pytest.mark.parametrize("leave", TRANSACTION_LEAKS)
+def test_open_transaction_is_detected_on_new_connection(leave):
     def work():
         return run(leave)
 
     with in_thread(work) as first:
         assert first.result().error["exception_class"].endswith("TransactionLeftOpen")
-    assert names() == []
+    assert effect_names() == []
 
 
-def test_a_thread_is_asked_once_for_its_connections_and_hears_of_new_ones():
+def test_connections_are_listed_once_and_new_ones_are_tracked():
     def work():
         assert isinstance(run(lambda: None), Succeeded)
         with mock.patch.object(connections, "all", side_effect=AssertionError):
@@ -117,11 +123,11 @@ def test_a_thread_is_asked_once_for_its_connections_and_hears_of_new_ones():
 
     with in_thread(work) as first:
         assert isinstance(first.result(), Succeeded)
-    assert names() == []
+    assert effect_names() == []
 
 
-@pytest.mark.parametrize("leave", LEFT)
-def test_what_the_task_raised_is_told_rather_than_what_it_left(leave, caplog):
+@pytest.mark.parametrize("leave", TRANSACTION_LEAKS)
+def test_task_exception_takes_precedence_over_open_transaction(leave, caplog):
     def task(end):
         leave()
         raise {"error": ValueError("as asked"), "snooze": Snooze(5), "retry": Retry(5)}[
@@ -133,8 +139,8 @@ def test_what_the_task_raised_is_told_rather_than_what_it_left(leave, caplog):
     assert isinstance(snoozed, Snoozed)
     assert isinstance(run(task, "retry", max_attempts=2), RetryLater)
     assert caplog.text.count("also left a transaction open on default") == 3
-    assert names() == []
-    assert is_clean()
+    assert effect_names() == []
+    assert connection_is_clean()
 
 
 def bad_statement():
@@ -146,7 +152,7 @@ def bad_statement():
 
 
 @pytest.mark.parametrize("end", ["raise", "return"])
-def test_case_082_an_aborted_transaction_does_not_reach_the_next_job(end):
+def test_aborted_transaction_does_not_leak_to_next_job(end):
     def task():
         execute("BEGIN")
         write("lost")
@@ -156,13 +162,15 @@ def test_case_082_an_aborted_transaction_does_not_reach_the_next_job(end):
 
     outcome = run(task)
     assert isinstance(outcome, Failed)
-    told = outcome.error["exception_class"]
-    assert told.endswith("ValueError" if end == "raise" else "TransactionLeftOpen")
+    exception_class = outcome.error["exception_class"]
+    assert exception_class.endswith(
+        "ValueError" if end == "raise" else "TransactionLeftOpen"
+    )
     assert run(write, "next") == Succeeded("null")
-    assert names() == ["next"]
+    assert effect_names() == ["next"]
 
 
-def test_case_082_an_error_swallowed_inside_atomic_leaves_nothing():
+def test_error_swallowed_inside_atomic_does_not_affect_next_job():
     def task():
         with transaction.atomic():
             write("lost")
@@ -171,27 +179,27 @@ def test_case_082_an_error_swallowed_inside_atomic_leaves_nothing():
 
     assert run(task) == Succeeded("null")
     assert run(write, "next") == Succeeded("null")
-    assert names() == ["next"]
+    assert effect_names() == ["next"]
 
 
-def test_autocommit_left_off_with_nothing_open_is_no_failure():
+def test_autocommit_left_off_without_open_transaction_succeeds():
     def task():
         transaction.set_autocommit(False)
         write("kept")
         transaction.commit()
 
     assert run(task) == Succeeded("null")
-    assert names() == ["kept"]
-    assert is_clean()
+    assert effect_names() == ["kept"]
+    assert connection_is_clean()
 
 
-def test_a_transaction_begun_and_ended_by_hand_is_fine():
+def test_manually_committed_transaction_succeeds():
     def task():
         begin_and_write()
         execute("COMMIT")
 
     assert run(task) == Succeeded("null")
-    assert names() == ["lost"]
+    assert effect_names() == ["lost"]
 
 
 def test_several_databases_are_named():
@@ -210,7 +218,7 @@ test_several_databases_are_named.pytestmark = [
 ]
 
 
-def test_what_the_database_says_of_a_transaction():
+def test_open_transaction_reports_database_state():
     assert transactions.open_transaction(connection) is False
     execute("BEGIN")
     assert transactions.open_transaction(connection) is True
@@ -220,39 +228,39 @@ def test_what_the_database_says_of_a_transaction():
     assert transactions.open_transaction(connection) is False
 
 
-# --- What it leaves in memory
+# --- Memory use
 
 
-def test_the_log_of_statements_does_not_grow_from_job_to_job(settings):
+def test_query_log_does_not_grow_across_jobs(settings):
     settings.DEBUG = True
     for _ in range(3):
         run(write, "a")
     assert len(connection.queries) < 4
 
 
-# --- A run inside the caller's transaction
+# --- Runs inside the caller's transaction
 
 
-def test_a_run_inside_a_transaction_leaves_it_alone():
+def test_run_preserves_caller_transaction():
     with transaction.atomic():
         write("outer")
         assert run(write, "inner") == Succeeded("null")
         assert connection.in_atomic_block
         write("outer too")
-    assert names() == ["inner", "outer", "outer too"]
+    assert effect_names() == ["inner", "outer", "outer too"]
 
 
-def test_a_block_left_open_inside_a_transaction_is_undone_alone():
+def test_unclosed_block_rolls_back_only_its_savepoint():
     with transaction.atomic():
         write("outer")
-        outcome = run(enter_and_write)
+        outcome = run(enter_atomic_and_write)
         assert outcome.error["exception_class"].endswith("TransactionLeftOpen")
         write("outer too")
-    assert names() == ["outer", "outer too"]
-    assert is_clean()
+    assert effect_names() == ["outer", "outer too"]
+    assert connection_is_clean()
 
 
-def test_a_block_without_savepoint_left_open_undoes_the_transaction():
+def test_unclosed_block_without_savepoint_rolls_back_transaction():
     def task():
         transaction.atomic(savepoint=False).__enter__()
         write("lost")
@@ -261,21 +269,21 @@ def test_a_block_without_savepoint_left_open_undoes_the_transaction():
         write("outer")
         outcome = run(task)
         assert outcome.error["exception_class"].endswith("TransactionLeftOpen")
-    assert names() == []
-    assert is_clean()
+    assert effect_names() == []
+    assert connection_is_clean()
 
 
-def test_a_block_left_open_that_cannot_be_undone_undoes_the_transaction():
+def test_failed_savepoint_rollback_rolls_back_transaction():
     with transaction.atomic():
         write("outer")
         with failing(OperationalError("no"), match="ROLLBACK TO"):
-            outcome = run(enter_and_write)
+            outcome = run(enter_atomic_and_write)
         assert outcome.error["exception_class"].endswith("TransactionLeftOpen")
-    assert names() == []
-    assert is_clean()
+    assert effect_names() == []
+    assert connection_is_clean()
 
 
-def test_a_transaction_by_hand_around_a_run_is_left_alone():
+def test_run_preserves_caller_manual_transaction():
     transaction.set_autocommit(False)
     try:
         write("outer")
@@ -283,10 +291,10 @@ def test_a_transaction_by_hand_around_a_run_is_left_alone():
         transaction.rollback()
     finally:
         transaction.set_autocommit(True)
-    assert names() == []
+    assert effect_names() == []
 
 
-def test_a_project_without_autocommit_starts_each_job_anew(monkeypatch):
+def test_each_job_gets_new_transaction_without_autocommit(monkeypatch):
     monkeypatch.setitem(connection.settings_dict, "AUTOCOMMIT", False)
 
     def work():
@@ -302,54 +310,54 @@ def test_a_project_without_autocommit_starts_each_job_anew(monkeypatch):
     finally:
         connection.close()
         monkeypatch.undo()
-    assert names() == ["kept"]
+    assert effect_names() == ["kept"]
 
 
 # --- Broken connections
 
 
 def kill(victim):
-    """End a connection on the server's side; where there is no server, on ours."""
+    """Terminate a connection from the server side, or close it on SQLite."""
     if victim.vendor == "sqlite":
         victim.connection.close()
     else:
-        end(number_of(victim))
+        end(get_connection_id(victim))
 
 
-def number_of(mine):
-    """Return the number that the server has given to a connection."""
-    function = "pg_backend_pid" if mine.vendor == "postgresql" else "CONNECTION_ID"
-    with mine.cursor() as cursor:
+def get_connection_id(conn):
+    """Return the server's id for a connection."""
+    function = "pg_backend_pid" if conn.vendor == "postgresql" else "CONNECTION_ID"
+    with conn.cursor() as cursor:
         cursor.execute(f"SELECT {function}()")
         return cursor.fetchone()[0]
 
 
-def end(number):
-    """Have the server end the connection of this number."""
+def end(connection_id):
+    """Make the server terminate the connection with this id."""
     is_postgres = connection.vendor == "postgresql"
     sql = "SELECT pg_terminate_backend(%s)" if is_postgres else "KILL %s"
 
     def do(_):
         with connection.cursor() as cursor:
-            cursor.execute(sql, [number])
+            cursor.execute(sql, [connection_id])
 
     together(1, do)
 
 
-BROKEN = (OperationalError, InterfaceError, DatabaseError)
+CONNECTION_ERRORS = (OperationalError, InterfaceError, DatabaseError)
 
 
-def test_case_095_a_connection_that_died_while_idle_does_not_fail_a_job(monkeypatch):
+def test_connection_lost_while_idle_does_not_fail_job(monkeypatch):
     if connection.vendor == "sqlite":
         pytest.skip("no server")
     monkeypatch.setattr(sessions, "IDLE", -1)
     assert run(write, "a") == Succeeded("null")
-    end(int(run(lambda: number_of(connection)).result))
+    end(int(run(lambda: get_connection_id(connection)).result))
     assert run(write, "b") == Succeeded("null")
-    assert names() == ["a", "b"]
+    assert effect_names() == ["a", "b"]
 
 
-def test_the_test_of_an_idle_connection_is_over_after_the_job(monkeypatch):
+def test_health_check_is_disabled_after_job(monkeypatch):
     monkeypatch.setattr(sessions, "IDLE", -1)
     write("a")
     run(lambda: 1)
@@ -357,8 +365,8 @@ def test_the_test_of_an_idle_connection_is_over_after_the_job(monkeypatch):
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_after_an_outage_no_idle_connection_is_used_again():
-    """Whatever its alias: several may lead to one server, which a replica has replaced."""
+def test_idle_connections_are_not_reused_after_outage():
+    """This applies to every alias, since several may point to a server that failed over."""
     with JobConnections():
         execute("SELECT 1", "other")
         kept = connections["other"].connection
@@ -371,55 +379,55 @@ def test_after_an_outage_no_idle_connection_is_used_again():
         assert connections["other"].connection is not kept
 
 
-def test_a_connection_that_died_in_a_job_does_not_fail_the_next():
+def test_connection_lost_in_job_does_not_fail_next_job():
     def task():
         write("a")
         kill(connection)
         try:
             write("b")
-        except BROKEN:
+        except CONNECTION_ERRORS:
             return "noticed"
 
     assert run(task) == Succeeded('"noticed"')
     assert run(write, "c") == Succeeded("null")
-    assert names() == ["a", "c"]
+    assert effect_names() == ["a", "c"]
 
 
-@pytest.mark.parametrize("leave", LEFT)
-def test_a_transaction_that_died_with_its_connection(leave):
+@pytest.mark.parametrize("leave", TRANSACTION_LEAKS)
+def test_connection_lost_with_open_transaction(leave):
     def task():
         leave()
         kill(connection)
 
     run(task)
     assert run(write, "next") == Succeeded("null")
-    assert names() == ["next"]
+    assert effect_names() == ["next"]
 
 
-def test_a_connection_that_cannot_be_asked_is_dropped(monkeypatch, caplog):
+def test_connection_is_dropped_if_transaction_check_fails(monkeypatch, caplog):
     def broken(_):
         raise OperationalError("gone")
 
     monkeypatch.setattr(transactions, "open_transaction", broken)
     caplog.set_level(logging.DEBUG)
     write("a")
-    with JobConnections() as mine:
+    with JobConnections() as job_connections:
         begin_and_write()
     monkeypatch.undo()
-    assert mine.left_open == []
+    assert job_connections.left_open == []
     assert "Dropped connection 'default': gone" in caplog.text
-    assert is_clean()
-    assert names() == ["a"]
+    assert connection_is_clean()
+    assert effect_names() == ["a"]
 
 
-# --- async def
+# --- Async tasks
 
 
 async def awrite(name):
     await Effect.objects.acreate(name=name)
 
 
-def test_an_async_job_writes_and_closes_its_connection():
+def test_async_job_writes_and_closes_its_connection():
     opened = []
 
     async def task():
@@ -429,34 +437,34 @@ def test_an_async_job_writes_and_closes_its_connection():
     assert arun(task) == Succeeded("null")
     assert opened[0] is not connections["default"]
     eventually(lambda: opened[0].connection is None)
-    assert names() == ["a"]
+    assert effect_names() == ["a"]
 
 
-@pytest.mark.parametrize("leave", LEFT)
+@pytest.mark.parametrize("leave", TRANSACTION_LEAKS)
 @pytest.mark.parametrize("by", [run, arun])
-def test_an_async_job_leaves_no_transaction_open(by, leave):
+def test_async_job_leaves_no_transaction_open(by, leave):
     async def task():
         await sync_to_async(leave)()
 
     outcome = by(task)
     assert outcome.error["exception_class"].endswith("TransactionLeftOpen")
-    assert names() == []
-    assert is_clean()
+    assert effect_names() == []
+    assert connection_is_clean()
 
 
 # --- Forks
 
 
-def in_fork(function):
-    """Run in a process that multiprocessing forks; return its exit code."""
+def fork_with_multiprocessing(function):
+    """Run a function in a multiprocessing fork and return the exit code."""
     process = multiprocessing.get_context("fork").Process(target=function)
     process.start()
     process.join(60)
     return process.exitcode
 
 
-def leave_by_exit(function):
-    """Run in a bare fork that ends by sys.exit(), as a script would."""
+def fork_and_sys_exit(function):
+    """Run a function in an os.fork() child that ends with sys.exit(), like a script."""
     pid = os.fork()
     if pid == 0:
         function()
@@ -468,10 +476,10 @@ def close_all():
     connections.close_all()
 
 
-@FORKS
-@pytest.mark.parametrize("fork", [in_fork, leave_by_exit])
+@ignore_fork_warning
+@pytest.mark.parametrize("fork", [fork_with_multiprocessing, fork_and_sys_exit])
 @pytest.mark.parametrize("child", [lambda: write("child"), close_all, int])
-def test_case_085_a_forked_child_does_not_share_the_socket(fork, child):
+def test_forked_child_does_not_share_connection_socket(fork, child):
     def task():
         write("before")
         same = connection.connection
@@ -479,17 +487,17 @@ def test_case_085_a_forked_child_does_not_share_the_socket(fork, child):
         write("after")
         return [code, connection.connection is same]
 
-    # The fork inherits the connections of other threads as well, this one's among them.
+    # The child also inherits the connections of other threads, including this thread's.
     write("other before")
     assert together(1, lambda _: run(task)) == [Succeeded("[0,true]")]
     write("other after")
     ours = {"before", "after", "other before", "other after"}
-    assert set(names()) - {"child"} == ours
+    assert set(effect_names()) - {"child"} == ours
 
 
-@FORKS
-@pytest.mark.parametrize("fork", [in_fork, leave_by_exit])
-def test_case_085_a_fork_inside_a_transaction(fork):
+@ignore_fork_warning
+@pytest.mark.parametrize("fork", [fork_with_multiprocessing, fork_and_sys_exit])
+def test_fork_inside_transaction(fork):
     def task():
         with transaction.atomic():
             write("before")
@@ -500,4 +508,4 @@ def test_case_085_a_fork_inside_a_transaction(fork):
         return code
 
     assert run(task) == Succeeded("0")
-    assert {"before", "after"} <= set(names())
+    assert {"before", "after"} <= set(effect_names())

@@ -1,4 +1,4 @@
-"""The Python of docs/databases.md does what the text beside it says."""
+"""Tests that the Python examples in docs/databases.md behave as documented."""
 
 from contextlib import closing
 
@@ -12,19 +12,19 @@ from tests import tasks
 from tests.support import documents
 from tests.support.processes import ROOT
 
-TEXT = (ROOT / "docs/databases.md").read_text()
-SQLITE, POOL, PREPARED, ROUTER = documents.blocks("python", TEXT)
+DOC_TEXT = (ROOT / "docs/databases.md").read_text()
+SQLITE, POOL, PREPARED, ROUTER = documents.blocks("python", DOC_TEXT)
 ON_COMMIT = documents.blocks("python", (ROOT / "docs/transactions.md").read_text())[1]
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
 
 @pytest.fixture
-def routed(settings):
-    """Jobs live in `other`, which the page calls `jobs`."""
-    found = {}
-    exec(ROUTER.replace('"jobs"', '"other"'), found)
-    settings.DATABASE_ROUTERS = [found["JobsRouter"]()]
+def jobs_router(settings):
+    """Install the documented router, with the alias "other" in place of "jobs"."""
+    namespace = {}
+    exec(ROUTER.replace('"jobs"', '"other"'), namespace)
+    settings.DATABASE_ROUTERS = [namespace["JobsRouter"]()]
 
 
 def test_sqlite_options(tmp_path):
@@ -36,21 +36,21 @@ def test_sqlite_options(tmp_path):
         assert connection.transaction_mode == "IMMEDIATE"
 
 
-def test_the_pool_suits_the_threads():
-    found = {"DATABASES": {"default": {}}}
-    exec(POOL, found)
-    pool = found["DATABASES"]["default"]["OPTIONS"]["pool"]
-    assert pool["max_size"] >= found["LEASEQUEUE"]["THREADS"]
+def test_pool_size_covers_thread_count():
+    namespace = {"DATABASES": {"default": {}}}
+    exec(POOL, namespace)
+    pool = namespace["DATABASES"]["default"]["OPTIONS"]["pool"]
+    assert pool["max_size"] >= namespace["LEASEQUEUE"]["THREADS"]
 
 
-def test_tables_are_made_in_one_database(routed):
+def test_router_creates_job_tables_in_one_database(jobs_router):
     assert router.allow_migrate_model("other", Job)
     assert not router.allow_migrate_model("default", Job)
     assert router.allow_migrate_model("default", User)
 
 
-def test_a_dispatch_is_in_no_transaction_of_another_database(routed):
-    """Which rolls back without it."""
+def test_dispatch_is_not_part_of_other_database_transaction(jobs_router):
+    """Rolling back the other database's transaction keeps the job."""
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         User.objects.create_user("ann")
         tasks.add.dispatch(1, 2)
@@ -61,24 +61,24 @@ def test_a_dispatch_is_in_no_transaction_of_another_database(routed):
     assert not Job.objects.using("default").exists()
 
 
-def test_dispatch_on_commit(routed):
-    found = {
+def test_dispatch_on_commit(jobs_router):
+    namespace = {
         "User": User,
         "transaction": transaction,
         "send_welcome": tasks.record_effect,
     }
-    exec(ON_COMMIT, found)
+    exec(ON_COMMIT, namespace)
     with pytest.raises(ZeroDivisionError), transaction.atomic():
-        found["sign_up_then_dispatch"]("ann")
+        namespace["sign_up_then_dispatch"]("ann")
         raise ZeroDivisionError
     assert not Job.objects.exists()
-    found["sign_up_then_dispatch"]("ben")
+    namespace["sign_up_then_dispatch"]("ben")
     [job] = Job.objects.all()
     assert job.args == [User.objects.get().pk] and job._state.db == "other"
 
 
 def test_options_for_prepared_statements():
-    """test_project_connections.py shows that these options prepare dispatches."""
+    """test_project_connections.py checks that these options enable prepared statements."""
     entry = {}
     exec(PREPARED, {"DATABASES": {"default": entry}})
     assert entry["OPTIONS"] == {"server_side_binding": True, "prepare_threshold": 5}

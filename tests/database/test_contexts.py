@@ -1,4 +1,4 @@
-"""What a run sets in its context, such as a language, is gone with it."""
+"""Tests that context state set by a run, such as the language, ends with the run."""
 
 from contextvars import ContextVar
 
@@ -17,77 +17,77 @@ from tests.support.scheduling import LONG, a_schedule
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-OWN = ContextVar("own", default=None)
+CUSTOM_VAR = ContextVar("own", default=None)
 
 
-def look():
+def read_context():
     return (
         translation.get_language(),
         timezone.get_current_timezone_name(),
         get_urlconf(),
-        OWN.get(),
+        CUSTOM_VAR.get(),
     )
 
 
-FRESH = look()
+DEFAULT_CONTEXT = read_context()
 
 
-def look_and_set():
-    found = look()
+def read_and_modify_context():
+    state = read_context()
     translation.activate("de")
     timezone.activate("Asia/Tokyo")
     set_urlconf("elsewhere")
-    OWN.set("set")
-    return found
+    CUSTOM_VAR.set("set")
+    return state
 
 
 @pytest.fixture
-def hear():
-    """Have functions called by signals while the test lasts."""
-    heard = []
+def connect_receiver():
+    """Return a function that connects a signal receiver for the duration of the test."""
+    connected = []
 
     def connect(signal, receiver):
         signal.connect(receiver, weak=False)
-        heard.append((signal, receiver))
+        connected.append((signal, receiver))
 
     yield connect
-    for signal, receiver in heard:
+    for signal, receiver in connected:
         signal.disconnect(receiver)
 
 
-def test_each_run_and_each_callback_has_a_context_of_its_own(hear):
-    """Of plain, atomic and `async def` tasks, all in one thread; a receiver is of the run."""
+def test_each_run_and_callback_has_its_own_context(connect_receiver):
+    """Sync, atomic and async tasks are isolated. Receivers share the run's context."""
     seen, calls = [], []
 
     def plain():
-        seen.append(OWN.get())
-        OWN.set("by the task")
+        seen.append(CUSTOM_VAR.get())
+        CUSTOM_VAR.set("by the task")
 
     async def soon():
         plain()
 
     def receiver(**kwargs):
-        seen.append(look_and_set())
+        seen.append(read_and_modify_context())
 
-    hear(job_started, receiver)
-    told = {"on_success": lambda ended: calls.append(look_and_set())}
+    connect_receiver(job_started, receiver)
+    callbacks = {"on_success": lambda ended: calls.append(read_and_modify_context())}
     working = Working()
     with (
-        temporary_task(plain, name="plain", **told) as one,
-        temporary_task(plain, name="atomic", atomic=True, **told) as two,
-        temporary_task(soon, name="soon", **told) as three,
+        temporary_task(plain, name="plain", **callbacks) as one,
+        temporary_task(plain, name="atomic", atomic=True, **callbacks) as two,
+        temporary_task(soon, name="soon", **callbacks) as three,
     ):
         for task in (one, two, three) * 2:
             job = task.dispatch().job
             working.start_all()
             assert working.word(job) == "succeeded"
         working.executor.close(60, 0)
-    assert seen == [FRESH, "set"] * 6
-    assert calls == [FRESH] * 6
+    assert seen == [DEFAULT_CONTEXT, "set"] * 6
+    assert calls == [DEFAULT_CONTEXT] * 6
 
 
-def test_runs_of_a_thread_share_the_clients_of_caches():
-    """Each has connections of its own, which not every run is to open anew."""
+def test_runs_in_one_thread_share_cache_clients():
+    """A cache client has its own connections, which shouldn't be reopened for every run."""
     seen = []
 
     def count():
@@ -105,27 +105,31 @@ def test_runs_of_a_thread_share_the_clients_of_caches():
     assert not hasattr(caches["default"], "runs")
 
 
-def test_receivers_of_before_schedule(hear):
+def test_before_schedule_receivers_get_fresh_context(connect_receiver):
     seen = []
-    hear(before_schedule, lambda **kwargs: seen.append(look_and_set()))
+    connect_receiver(
+        before_schedule, lambda **kwargs: seen.append(read_and_modify_context())
+    )
     for name in ("one", "two"):
         a_schedule(every(hours=1, args=[1, 2]), ago=LONG, name=name)
     Scheduler("default").turn()
-    assert seen == [FRESH] * 2
+    assert seen == [DEFAULT_CONTEXT] * 2
 
 
-def test_jobs_that_a_test_runs():
-    """They find the language of the settings, as in a worker, and leave the test its own."""
+def test_run_jobs_isolates_context_from_test():
+    """Jobs see the default language, as in a worker, and the test keeps its own."""
     seen = []
     with (
-        temporary_task(lambda: seen.append(look_and_set()), name="a") as task,
+        temporary_task(
+            lambda: seen.append(read_and_modify_context()), name="a"
+        ) as task,
         translation.override("fr"),
         timezone.override("Asia/Tokyo"),
     ):
-        OWN.set("by the test")
+        CUSTOM_VAR.set("by the test")
         task.dispatch(), task.dispatch()
-        before = look()
+        before = read_context()
         run_jobs()
-        assert look() == before
-    assert seen == [(*FRESH[:3], "by the test")] * 2
-    OWN.set(None)
+        assert read_context() == before
+    assert seen == [(*DEFAULT_CONTEXT[:3], "by the test")] * 2
+    CUSTOM_VAR.set(None)

@@ -1,4 +1,4 @@
-"""JobContext.idempotency_key: equal while the same work is repeated, and at no other time."""
+"""Tests that JobContext.idempotency_key is equal only for repeats of the same work."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -23,7 +23,7 @@ def next_key(outcome=None):
     return context_of(job).idempotency_key
 
 
-def test_it_outlasts_a_crash_a_snooze_and_a_retry_of_an_async_task():
+def test_key_is_stable_across_crash_snooze_and_retry():
     keys = []
 
     async def work(context):
@@ -38,7 +38,7 @@ def test_it_outlasts_a_crash_a_snooze_and_a_retry_of_an_async_task():
     assert keys == keys[:1] * 4
 
 
-def test_jobs_of_a_batch_and_rounds_of_a_job_have_their_own():
+def test_key_differs_per_job_and_per_round():
     Job.objects.dispatch_many([add.spec(1, 2), add.spec(1, 2)])
     jobs = claim()
     Job.objects.settle([(job, Succeeded()) for job in jobs])
@@ -46,7 +46,7 @@ def test_jobs_of_a_batch_and_rounds_of_a_job_have_their_own():
     assert len({next_key(), *[job.idempotency_key for job in jobs]}) == 3
 
 
-def test_only_other_arguments_change_it_within_a_round():
+def test_only_new_arguments_change_key_within_round():
     replacing = add.using(dedup=Dedup("sum", replace=True))
     replacing.dispatch(1, 2)
     first = next_key()
@@ -61,12 +61,12 @@ def test_only_other_arguments_change_it_within_a_round():
     assert Job.objects.get().round == 1
 
 
-def test_the_order_of_keyword_arguments_does_not_count():
+def test_key_ignores_keyword_argument_order():
     one, other = claimed(kwargs='{"a":1,"b":2}'), claimed(kwargs='{"b": 2, "a": 1}')
     assert one.idempotency_key == other.idempotency_key
 
 
-def test_jobs_with_one_id_have_their_own():
+def test_key_differs_for_jobs_with_reused_id():
     keys, later = set(), CREATED + timedelta(milliseconds=1)
     for nonce, at in (1, CREATED), (2, CREATED), (None, CREATED), (None, later):
         Job.objects.all().delete()
@@ -83,7 +83,7 @@ def test_jobs_with_one_id_have_their_own():
         (None, "20407f5b02c80e3ad36225fd04f808b2"),
     ],
 )
-def test_every_release_database_and_claim_computes_the_same(nonce, key, limit):
+def test_key_is_stable_across_releases_and_databases(nonce, key, limit):
     JobFactory(id=41, nonce=nonce, created_at=CREATED)
     [job] = claim(limit)
     assert job.idempotency_key == key

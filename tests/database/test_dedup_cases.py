@@ -1,4 +1,4 @@
-"""Failures of other queues that a dedup id must not repeat, each by its number in CASES."""
+"""Tests that deduplication avoids known bugs of other job queues."""
 
 from datetime import timedelta
 
@@ -23,14 +23,14 @@ def settle(job, outcome):
     return Job.objects.settle([(job, outcome)])[0].verdict.value
 
 
-def window_ends(job):
+def expire_window(job):
     Job.objects.filter(pk=job.pk).update(dedup_until=DatabaseNow(-1))
 
 
-# --- 021: the key guards more than waiting jobs
+# --- Running jobs hold their dedup id too
 
 
-def test_021_a_running_job_keeps_its_id():
+def test_running_job_keeps_dedup_id():
     """A second dispatch is skipped, and a second worker finds nothing to run."""
     first = dispatch().job
     (running,) = claim()
@@ -39,7 +39,7 @@ def test_021_a_running_job_keeps_its_id():
     assert [job.pk for job in Job.objects.running()] == [first.pk] == [running.id]
 
 
-# --- 022: no gap between the states
+# --- Every job state either holds or frees the dedup id
 
 STATES = {
     "delayed": ({"scheduled": True}, "skipped"),
@@ -59,26 +59,26 @@ STATES = {
 
 
 @pytest.mark.parametrize("state", STATES)
-def test_022_every_state_counts_as_one_or_the_other(state):
-    """Skipped for each unfinished state, added for each finished one."""
-    traits, word = STATES[state]
+def test_dedup_outcome_for_each_job_state(state):
+    """A dispatch is skipped if the holder is unfinished, and added if it has finished."""
+    traits, expected = STATES[state]
     JobFactory(queue="default", dedup_id="k", dedup_hold="finished", **traits)
-    assert dispatch().outcome == word
+    assert dispatch().outcome == expected
     assert Job.objects.filter(dedup_id="k").count() == 1
 
 
-# --- 023, 024: replace meets a run
+# --- Replacing a running job
 
 
 @pytest.mark.parametrize("rerun", [False, True])
-def test_023_replace_during_a_run_breeds_no_copies(rerun):
-    """Five of them: all skipped, or with rerun one follower, after the first has ended."""
+def test_replace_during_run_creates_no_duplicates(rerun):
+    """Five replaces are all skipped or, with rerun=True, cause one rerun afterwards."""
     dispatch("a", "b")
     (running,) = claim()
     for number in range(5):
-        asked = Dedup("k", replace=True, rerun=rerun)
-        done = dispatch(number, number, dedup=asked)
-        assert (done.job.pk, done.outcome) == (
+        requested = Dedup("k", replace=True, rerun=rerun)
+        result = dispatch(number, number, dedup=requested)
+        assert (result.job.pk, result.outcome) == (
             running.id,
             "rerun" if rerun else "skipped",
         )
@@ -89,8 +89,8 @@ def test_023_replace_during_a_run_breeds_no_copies(rerun):
     assert Job.objects.count() == 1
 
 
-def test_024_replace_leaves_the_arguments_of_a_run_alone():
-    """The row shows what really runs, also in the error of its failure."""
+def test_replace_keeps_arguments_of_running_job():
+    """The row keeps the arguments that are really in use, also after the run fails."""
     dispatch("payload", "A")
     (running,) = claim()
     assert dispatch("payload", "B", dedup=Dedup("k", replace=True)).outcome == "skipped"
@@ -101,13 +101,13 @@ def test_024_replace_leaves_the_arguments_of_a_run_alone():
     assert row(running)["args"] == ["payload", "A"]
 
 
-# --- 026: the end of a window
+# --- Expiry of the dedup window
 
 
-def test_026_after_its_window_the_old_job_still_runs():
-    """A second is added beside it, and both are run."""
+def test_old_job_still_runs_after_window_expires():
+    """A second job is added alongside the first, and both run."""
     old = dispatch(dedup=Dedup("k", ttl=2), delay=10).job
-    window_ends(old)
+    expire_window(old)
     before = row(old)
     new = dispatch(3, 4, dedup=Dedup("k", ttl=2))
     assert new.added
@@ -116,40 +116,40 @@ def test_026_after_its_window_the_old_job_still_runs():
     assert {job.id for job in claim()} == {old.pk, new.job.pk}
 
 
-def test_026_replace_swaps_the_arguments_only():
-    """Not the priority, the queue or the time, unless it is to postpone."""
+def test_replace_changes_only_arguments():
+    """replace=True doesn't change the priority, the queue or (without postpone) run_at."""
     first = dispatch(delay=10).job
     before = row(first)
-    done = dispatch(3, 4, dedup=Dedup("k", replace=True), priority=50, delay=99)
-    assert (done.job.pk, done.outcome) == (first.pk, "replaced")
+    result = dispatch(3, 4, dedup=Dedup("k", replace=True), priority=50, delay=99)
+    assert (result.job.pk, result.outcome) == (first.pk, "replaced")
     after = row(first)
     changed = {name for name in after if after[name] != before[name]}
     assert changed == {"args", "suppressed", "last_suppressed_at"}
     assert dispatch(dedup=Dedup("k", replace=True), queue="other").added
 
 
-def test_026_replace_leaves_finished_jobs_alone():
-    """A job that is kept as history, or whose window lasts on, keeps its arguments."""
+def test_replace_does_not_change_finished_jobs():
+    """A finished job keeps its arguments, whether or not its window has expired."""
     dispatch(dedup=Dedup("k", ttl=600))
     (running,) = claim()
     settle(running, Succeeded("3"))
-    asked = Dedup("k", replace=True)
-    assert dispatch(3, 4, dedup=asked).outcome == "skipped"
+    requested = Dedup("k", replace=True)
+    assert dispatch(3, 4, dedup=requested).outcome == "skipped"
     assert row(running)["args"] == [1, 2]
     Job.objects.filter(pk=running.id).update(dedup_until=DatabaseNow(-1))
-    assert dispatch(3, 4, dedup=asked).added
+    assert dispatch(3, 4, dedup=requested).added
     assert row(running)["args"] == [1, 2]
 
 
-# --- 028: an old job goes back to pending where a newer one has its id
+# --- An old job returns to pending after a newer job has taken its dedup id
 
 
 @pytest.mark.parametrize("end", ["retry", "lease ends", "worker dies", "given back"])
-def test_028_an_old_job_comes_back_beside_its_newer_twin(end):
-    """It runs on without the id; the twin, and all other jobs, are as they were."""
+def test_old_job_is_requeued_after_newer_job_took_its_id(end):
+    """The old job runs without its dedup id, and no other job is affected."""
     old = dispatch(dedup=Dedup("k", ttl=600), max_attempts=3).job
     (running,) = claim()
-    window_ends(old)
+    expire_window(old)
     new = dispatch(dedup=Dedup("k", ttl=600)).job
     others = JobFactory.create_batch(3, queue="default")
     twin = row(new)
@@ -169,33 +169,33 @@ def test_028_an_old_job_comes_back_beside_its_newer_twin(end):
     assert Job.objects.get(dedup_id="k").pk == new.pk
 
 
-# --- 038: bulk
+# --- Bulk dispatch
 
 
 @pytest.mark.django_db(transaction=True)
-def test_038_a_batch_minds_the_ids():
-    """One answer for each, and one row for each id: against the table, and within the batch."""
+def test_dispatch_many_deduplicates():
+    """Each spec gets a result, and is deduplicated against the table and the batch."""
     waiting = dispatch().job
-    done = Job.objects.dispatch_many(
+    result = Job.objects.dispatch_many(
         add.using(dedup=key).spec(1, 2) for key in ["k", "k", "j"]
     )
-    assert [one.outcome for one in done] == ["skipped", "skipped", "added"]
-    assert [one.job.pk for one in done[:2]] == [waiting.pk] * 2
+    assert [item.outcome for item in result] == ["skipped", "skipped", "added"]
+    assert [item.job.pk for item in result[:2]] == [waiting.pk] * 2
     assert row(waiting)["suppressed"] == 2
-    done = Job.objects.dispatch_many(add.using(dedup="m").spec(n, 2) for n in (1, 2))
-    assert [one.outcome for one in done] == ["added", "skipped"]
-    assert done[0].job.pk == done[1].job.pk
-    stored = row(done[0].job)
+    result = Job.objects.dispatch_many(add.using(dedup="m").spec(n, 2) for n in (1, 2))
+    assert [item.outcome for item in result] == ["added", "skipped"]
+    assert result[0].job.pk == result[1].job.pk
+    stored = row(result[0].job)
     assert (stored["args"], stored["suppressed"]) == ([1, 2], 1)
     assert Job.objects.count() == 3
 
 
-# --- 043: odd windows
+# --- Edge cases of ttl
 
 
 @pytest.mark.parametrize("ttl", [0, -1, 0.0, timedelta(0), float("nan"), float("inf")])
-def test_043_a_window_that_is_none_is_refused(ttl):
-    """An error where it is written, and no job."""
+def test_invalid_ttl_is_rejected(ttl):
+    """Dedup() raises for an invalid ttl, and no job is created."""
     with pytest.raises(ValueError, match="ttl must be"):
         dispatch(dedup=Dedup("k", ttl=ttl))
     assert table() == {}
@@ -204,41 +204,41 @@ def test_043_a_window_that_is_none_is_refused(ttl):
 @pytest.mark.parametrize(
     "ttl", [0.001, timedelta(milliseconds=1), 2.5, timedelta(days=36_525), 86_400]
 )
-def test_043_every_other_window_is_as_long_as_it_says(ttl):
-    """A millisecond, half a second, a century."""
+def test_valid_ttl_is_stored_exactly(ttl):
+    """Windows from a millisecond to a century are stored without rounding."""
     stored = row(dispatch(dedup=Dedup("k", ttl=ttl)).job)
     length = ttl if isinstance(ttl, timedelta) else timedelta(seconds=ttl)
     assert stored["dedup_ttl"] == length
     assert stored["dedup_until"] - stored["created_at"] == length
 
 
-def test_043_extend_keeps_the_length_that_the_window_has():
-    """Whatever length the second dispatch names: the first one's rules stand."""
+def test_extend_keeps_original_ttl():
+    """The first dispatch's ttl applies, whatever ttl the second one passes."""
     first = dispatch(dedup=Dedup("k", ttl=600)).job
-    done = dispatch(dedup=Dedup("k", ttl=5, extend=True))
+    result = dispatch(dedup=Dedup("k", ttl=5, extend=True))
     stored = row(first)
-    assert done.outcome == "extended"
+    assert result.outcome == "extended"
     assert stored["dedup_ttl"] == timedelta(seconds=600)
     moved = stored["dedup_until"] - stored["last_suppressed_at"]
     assert moved == timedelta(seconds=600)
 
 
-def test_043_extend_of_a_job_without_a_window_changes_nothing():
-    """And says so."""
+def test_extend_without_window_changes_nothing():
+    """The outcome is "skipped" rather than "extended"."""
     first = dispatch().job
     assert dispatch(dedup=Dedup("k", ttl=600, extend=True)).outcome == "skipped"
     assert row(first)["dedup_until"] is None
 
 
 @pytest.mark.parametrize("flags", [{"extend": True}, {"postpone": True}])
-def test_043_flags_without_what_they_need_are_refused(flags):
-    """extend without a ttl, postpone without replace."""
+def test_flags_without_required_option_are_rejected(flags):
+    """extend=True requires a ttl, and postpone=True requires replace=True."""
     with pytest.raises(ValueError, match=r"needs a ttl|needs replace"):
         Dedup("k", **flags)
 
 
-def test_043_extend_during_a_run(django_capture_on_commit_callbacks):
-    """The window moves, the run does not notice."""
+def test_extend_during_run(django_capture_on_commit_callbacks):
+    """The window is extended without affecting the run."""
     first = dispatch(dedup=Dedup("k", ttl=600)).job
     (running,) = claim()
     Job.objects.filter(pk=first.pk).update(dedup_until=DatabaseNow(60))
@@ -250,5 +250,5 @@ def test_043_extend_during_a_run(django_capture_on_commit_callbacks):
     changed = {name for name in after if after[name] != before[name]}
     assert changed == {"dedup_until", "suppressed", "last_suppressed_at"}
     assert settle(running, Succeeded("3")) == "written"
-    # The window holds the id beyond the end of the run.
+    # The window keeps the dedup id held after the run has ended.
     assert dispatch().outcome == "skipped"

@@ -1,4 +1,4 @@
-"""The Python of docs/dedup.md is run, on each database, and does what the text beside it says."""
+"""Tests that the Python examples in docs/dedup.md behave as documented."""
 
 import sys
 from types import ModuleType
@@ -20,14 +20,14 @@ BLOCKS = documents.blocks("python", documents.DEDUP)
 
 @pytest.fixture
 def module(monkeypatch):
-    """Where the snippets are run: a module that workers would find."""
+    """Return a module for the examples to run in, which workers can discover."""
     monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
     module = ModuleType("tests.tasks.dedup")
     monkeypatch.setitem(sys.modules, module.__name__, module)
     return module
 
 
-def test_the_snippets(module):
+def test_examples_run(module):
     assert len(BLOCKS) == 5
     for code in BLOCKS[:-1]:
         exec(code, vars(module))
@@ -37,8 +37,8 @@ def test_the_snippets(module):
     assert module.attempt == 1
 
 
-def test_the_migration(module):
-    """As a migration of the project's app, it lets the constraint be restored."""
+def test_migration_example(module):
+    """The example migration removes duplicate ids, so the constraint can be restored."""
     exec(BLOCKS[-1], vars(module))
     migration = module.Migration("0002_dedup", "shop")
     constraint = Job._meta.constraints[0]

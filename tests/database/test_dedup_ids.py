@@ -1,4 +1,4 @@
-"""Dedup ids: told apart exactly, also by the errors of a lost insert, and made by a callable."""
+"""Tests for dedup ids: exact comparison, insert races, and ids from a callable."""
 
 from unittest import mock
 
@@ -19,26 +19,34 @@ def dispatch(dedup, task=add, args=(1, 2), **options):
     return Job.objects.dispatch(task, args, dedup=dedup, **options)
 
 
-def test_015_the_database_has_the_constraint():
-    """A real unique index over queue and id, without a condition, and no check that says else."""
+def test_database_has_unique_constraint():
+    """The database has an unconditional unique index on (queue, dedup_id), with no
+    check warning.
+    """
     with connection.cursor() as cursor:
-        found = connection.introspection.get_constraints(cursor, Job._meta.db_table)
-    unique = [one for one in found.values() if one["columns"] == ["queue", "dedup_id"]]
-    assert [one["unique"] for one in unique] == [True]
+        constraints = connection.introspection.get_constraints(
+            cursor, Job._meta.db_table
+        )
+    unique = [
+        item
+        for item in constraints.values()
+        if item["columns"] == ["queue", "dedup_id"]
+    ]
+    assert [item["unique"] for item in unique] == [True]
     (declared,) = [
-        one
-        for one in Job._meta.constraints
-        if isinstance(one, models.UniqueConstraint) and "dedup_id" in one.fields
+        item
+        for item in Job._meta.constraints
+        if isinstance(item, models.UniqueConstraint) and "dedup_id" in item.fields
     ]
     assert declared.condition is None
-    said = checks.run_checks(databases=["default"])
+    messages = checks.run_checks(databases=["default"])
     assert [
-        one for one in said if one.id.startswith("models.") and one.obj is Job
+        item for item in messages if item.id.startswith("models.") and item.obj is Job
     ] == []
 
 
-# Texts that look like other parts of an error's message, and the longest there are.
-NASTY = [
+# Dedup ids that resemble parts of a database error message, and ids of maximum length.
+TRICKY_IDS = [
     "k' for key 'leasequeue_job.PRIMARY",
     "k' for key 'PRIMARY'",
     'k")',
@@ -53,42 +61,46 @@ NASTY = [
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("dedup", NASTY, ids=range(len(NASTY)))
-def test_a_lost_insert_is_recognised_whatever_the_id(dedup):
-    """Databases put the id into their message, and cut it."""
+@pytest.mark.parametrize("dedup", TRICKY_IDS, ids=range(len(TRICKY_IDS)))
+def test_lost_insert_race_is_recognized_for_any_id(dedup):
+    """Databases include the id, possibly truncated, in the IntegrityError message."""
     real = duplicates.find_holders
-    looks = []
+    lookups = []
 
     def late(*args, **options):
-        looks.append(args)
-        return {} if len(looks) == 1 else real(*args, **options)
+        lookups.append(args)
+        return {} if len(lookups) == 1 else real(*args, **options)
 
     winner = dispatch(dedup).job
     with mock.patch.object(duplicates, "find_holders", late):
-        done = dispatch(dedup)
-    assert len(looks) == 2
-    assert (done.job.pk, done.outcome) == (winner.pk, "skipped")
+        result = dispatch(dedup)
+    assert len(lookups) == 2
+    assert (result.job.pk, result.outcome) == (winner.pk, "skipped")
     assert row(winner)["dedup_id"] == dedup
 
 
-def test_a_holder_is_found_though_a_receiver_hears_of_every_instance():
-    """Then the holder is made by the model's constructor."""
-    heard = []
+def test_holder_is_found_with_post_init_receiver():
+    """With a post_init receiver, the holder is built through the model's constructor."""
+    instance_types = []
 
     def hear(instance, **kwargs):
-        heard.append(type(instance))
+        instance_types.append(type(instance))
 
     holder = dispatch("k").job
     post_init.connect(hear)
     try:
-        done = dispatch("k")
+        result = dispatch("k")
     finally:
         post_init.disconnect(hear)
-    assert (done.job.pk, done.outcome, Job in heard) == (holder.pk, "skipped", True)
+    assert (result.job.pk, result.outcome, Job in instance_types) == (
+        holder.pk,
+        "skipped",
+        True,
+    )
 
 
-def test_the_same_id_written_in_two_ways_is_two_ids():
-    """Composed and decomposed letters, full-width digits, joined emoji: nothing is normalised."""
+def test_dedup_ids_are_not_normalized():
+    """Composed and decomposed letters, full-width digits and joined emoji stay distinct."""
     pairs = [
         ("\u00e9", "e\u0301"),
         ("1", "\uff11"),
@@ -105,11 +117,11 @@ def test_the_same_id_written_in_two_ways_is_two_ids():
         assert [dispatch(f"{number}{word}").job.pk for word in pair] == made
 
 
-# --- By a callable on the task
+# --- Dedup ids from a callable on the task
 
 
-def test_a_callable_makes_the_id_of_the_arguments():
-    """Called with what the task would be, by whatever method."""
+def test_callable_computes_id_from_arguments():
+    """The callable receives the task's arguments, however the job is dispatched."""
     with temporary_task(
         lambda order_id, express=False: None,
         name="receipt",
@@ -121,26 +133,26 @@ def test_a_callable_makes_the_id_of_the_arguments():
         assert Job.objects.dispatch_many([receipt.spec(7)])[0].job.pk == first.job.pk
         assert receipt.dispatch(8).added
         assert receipt.dispatch(order_id=7, express=True).added
-        # Asked for by the dispatch, an id takes the place of the task's own.
+        # A dedup id passed to using() overrides the task's callable.
         assert receipt.using(dedup="mine").dispatch(7).job.dedup_id == "mine"
 
 
-def test_a_callable_may_return_rules():
-    """A Dedup with its flags, as in a dispatch."""
+def test_callable_may_return_dedup_object():
+    """The flags of a returned Dedup apply as they do in a dispatch."""
     with temporary_task(
         lambda order_id: None,
         name="receipt",
         dedup=lambda order_id: Dedup(f"receipt:{order_id % 10}", ttl=60, replace=True),
     ) as receipt:
         first = receipt.dispatch(7).job
-        done = receipt.dispatch(17)
-    assert (done.job.pk, done.outcome) == (first.pk, "replaced")
+        result = receipt.dispatch(17)
+    assert (result.job.pk, result.outcome) == (first.pk, "replaced")
     assert row(first)["args"] == [17]
     assert row(first)["dedup_until"] is not None
 
 
-def test_a_callable_may_say_that_there_is_no_id():
-    """None: as many jobs as dispatches."""
+def test_callable_may_return_none():
+    """Returning None disables deduplication for that dispatch."""
     with temporary_task(
         lambda order_id: None,
         name="receipt",
@@ -155,8 +167,8 @@ def test_a_callable_may_say_that_there_is_no_id():
 @pytest.mark.parametrize(
     ("made", "error"), [("", ValueError), (7, TypeError), ("k" * 511, ValueError)]
 )
-def test_an_id_that_can_not_be_is_refused_when_it_is_made(made, error):
-    """Before anything is written."""
+def test_invalid_id_from_callable_is_rejected(made, error):
+    """The error is raised before anything is written."""
     with (
         temporary_task(lambda: None, name="receipt", dedup=lambda: made) as receipt,
         pytest.raises(error, match="dedup id"),
@@ -165,12 +177,12 @@ def test_an_id_that_can_not_be_is_refused_when_it_is_made(made, error):
     assert not Job.objects.exists()
 
 
-# --- What the holder tells of the dispatches that it answered
+# --- What the holder records about suppressed dispatches
 
 
 @pytest.mark.django_db(transaction=True)
 def test_suppressed_dispatches_are_counted():
-    """How many, whatever was done, and when the last of them came."""
+    """The holder records how many dispatches it absorbed and the time of the last one."""
     job = dispatch(Dedup("k", ttl=600, until="finished")).job
     assert (row(job)["suppressed"], row(job)["last_suppressed_at"]) == (0, None)
     times = []
@@ -188,15 +200,15 @@ def test_suppressed_dispatches_are_counted():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_the_returned_holder_shows_what_was_written():
-    """Its arguments, its time and its count are those of the row."""
+def test_returned_holder_reflects_update():
+    """The returned job's arguments, times and count match the row."""
     job = dispatch(Dedup("k", ttl=600)).job
-    done = dispatch(
+    result = dispatch(
         Dedup("k", ttl=9, extend=True, replace=True, postpone=True),
         args=[3, 4],
         delay=3600,
     )
     stored = row(job)
     for name in ("args", "kwargs", "run_at", "dedup_until", "suppressed", "status"):
-        assert getattr(done.job, name) == stored[name]
-    assert done.job.args == [3, 4]
+        assert getattr(result.job, name) == stored[name]
+    assert result.job.args == [3, 4]

@@ -1,8 +1,9 @@
-"""Dedup where a transaction reads from a snapshot: the right answer, or an error that says so.
+"""Tests for deduplication under snapshot isolation.
 
-A caller looks at the database, which fixes what it sees; then something happens to the id;
-then the caller dispatches. Never is a dispatch lost to what the caller saw, never does one
-hang, and never "does not exist".
+In each scenario, a caller reads the database, which fixes its snapshot. Another
+connection then changes the dedup id's job, and the caller dispatches. The dispatch must
+return the correct result or raise a documented error. It must never be lost because of
+the stale snapshot, hang, or raise DoesNotExist.
 """
 
 import pytest
@@ -23,10 +24,10 @@ from tests.tasks import add, record_run
 pytestmark = pytest.mark.django_db(transaction=True)
 
 DATABASE = settings.DATABASE
-# What may be raised, by (level, other settings of the session): after another has added a
-# job, and after the job has changed that the caller saw. "right": the right answer is given;
-# KEPT_OUT: nothing happens beside the caller once it has looked, though on InnoDB the caller
-# and who is kept out can deadlock.
+# LEVELS maps (isolation level, innodb_snapshot_isolation) to the allowed results in two
+# cases: another connection added a job, or it changed the job that the caller saw.
+# "right" means that the dispatch returns the correct result. KEPT_OUT means that the
+# caller's read blocks other writers, although on InnoDB the two can deadlock.
 KEPT_OUT = {"kept out"} if DATABASE == "sqlite" else {"kept out", "1213"}
 RIGHT = {"right"}
 LEVELS = {
@@ -53,25 +54,27 @@ LEVELS = {
 }[DATABASE]
 
 
-def one(dedup, *args, task=add):
+def dispatch_single(dedup, *args, task=add):
     return Job.objects.dispatch(task, args or (1, 2), dedup=dedup)
 
 
-def many(dedup, *args):
+def dispatch_in_batch(dedup, *args):
     spec = add.using(dedup=dedup).spec(*(args or (1, 2)))
     return Job.objects.dispatch_many([add.spec(0, 0), spec])[1]
 
 
-both_ways = pytest.mark.parametrize("dispatch", [one, many], ids=["one", "many"])
-levels = pytest.mark.parametrize(
+single_and_batch = pytest.mark.parametrize(
+    "dispatch", [dispatch_single, dispatch_in_batch], ids=["one", "many"]
+)
+for_each_level = pytest.mark.parametrize(
     ("level", "snapshot"),
     LEVELS,
     ids=[" ".join(filter(None, one)) for one in LEVELS],
 )
 
 
-def at(level, snapshot):
-    """A caller whose transactions are of this level."""
+def caller_at_level(level, snapshot):
+    """Return a caller whose transactions use this isolation level."""
     session = {} if snapshot is None else {"innodb_snapshot_isolation": snapshot}
     return caller(isolation=level, **session)
 
@@ -80,113 +83,115 @@ def finish(job):
     Job.objects.settle([(job, Succeeded("3"))])
 
 
-# --- What may happen to the id after the caller has looked
+# --- Concurrent changes after the caller's first read
 
 
-def added():
-    """A job of the id that the caller can't see."""
-    one("k")
+def add_holder():
+    """Add a job with the dedup id, which the caller's snapshot can't see."""
+    dispatch_single("k")
 
 
-def claimed():
+def claim_holder():
     claim()
 
 
-def finished():
+def finish_holder():
     finish(claim()[0])
 
 
-def taken_over():
-    """The job that the caller sees has finished, and another has the id."""
-    finished()
-    assert one("k").added
+def replace_holder():
+    """Finish the job that the caller sees, and give its dedup id to a new job."""
+    finish_holder()
+    assert dispatch_single("k").added
 
 
-def removed():
+def delete_holder():
     Job.objects.all().delete()
 
 
-# event -> whether there is a job of the id before, and what is right after it. The word of a
-# replace is "replaced" if the holder is pending.
+# Maps each event to (whether a job holds the id beforehand, the correct outcome
+# afterwards). With replace=True and a pending holder, the outcome is "replaced"
+# instead.
 EVENTS = {
-    added: (False, "skipped"),
-    claimed: (True, "skipped"),
-    finished: (True, "added"),
-    taken_over: (True, "skipped"),
-    removed: (True, "added"),
+    add_holder: (False, "skipped"),
+    claim_holder: (True, "skipped"),
+    finish_holder: (True, "added"),
+    replace_holder: (True, "skipped"),
+    delete_holder: (True, "added"),
 }
-REFUSALS = (DispatchConflict, OperationalError)
+CONFLICT_ERRORS = (DispatchConflict, OperationalError)
 
 
-@both_ways
-@levels
+@single_and_batch
+@for_each_level
 @pytest.mark.parametrize("event", EVENTS, ids=lambda event: event.__name__)
 @pytest.mark.parametrize("flag", [None, "replace", "rerun"])
-def test_what_happens_after_the_callers_look(dispatch, level, snapshot, event, flag):
-    """The right word and the right job, or an error after which all of it is run again."""
+def test_dispatch_after_concurrent_change(dispatch, level, snapshot, event, flag):
+    """A dispatch returns the correct job and outcome, or raises and succeeds on retry."""
     before, right = EVENTS[event]
     allowed = LEVELS[level, snapshot][before]
     if before:
-        one("k")
-    asked = Dedup("k", **({flag: True} if flag else {}))
-    with at(level, snapshot) as other:
+        dispatch_single("k")
+    requested = Dedup("k", **({flag: True} if flag else {}))
+    with caller_at_level(level, snapshot) as other:
         other.begin()
         assert other.do(Job.objects.filter(dedup_id="k").count) == before
         if allowed is KEPT_OUT:
-            # Its look, on SQLite its beginning, has locked the row or where it would be.
-            done = other.do(dispatch, asked, 3, 4)
+            # The caller's read (on SQLite, its BEGIN) has locked the row, or the gap
+            # where it would be.
+            result = other.do(dispatch, requested, 3, 4)
             held = "replaced" if flag == "replace" else "skipped"
-            assert done.outcome == (held if before else "added")
+            assert result.outcome == (held if before else "added")
             other.rollback()
             return
         event()
         jobs = Job.objects.count()
         try:
-            done = other.do(dispatch, asked, 3, 4)
-        except REFUSALS as error:
-            assert code_of(error) in allowed
+            result = other.do(dispatch, requested, 3, 4)
+        except CONFLICT_ERRORS as error:
+            assert error_code(error) in allowed
             other.rollback()
             assert Job.objects.count() == jobs
-            # Run again, it sees what there is.
+            # A retried transaction sees the current state.
             other.begin()
-            done = other.do(dispatch, asked, 3, 4)
+            result = other.do(dispatch, requested, 3, 4)
         else:
             assert "right" in allowed
         other.commit()
     holder = Job.objects.get(dedup_id="k")
-    assert done.job.pk == holder.pk
-    assert done.outcome == spelled(right, flag, holder)
-    if done.added:
+    assert result.job.pk == holder.pk
+    assert result.outcome == expected_outcome(right, flag, holder)
+    if result.added:
         assert row(holder)["args"] == [3, 4]
-    if done.outcome == "rerun":
+    if result.outcome == "rerun":
         assert row(holder)["rerun"]
 
 
-@both_ways
+@single_and_batch
 @pytest.mark.parametrize(
     ("level", "snapshot"), [one for one in LEVELS if LEVELS[one][1] is RIGHT]
 )
-def test_an_id_that_a_job_of_another_task_had(dispatch, level, snapshot):
-    """The caller may still see that job wait; it has finished, and the id is free."""
-    one("k", task=record_run)
-    with at(level, snapshot) as other:
+def test_dedup_id_previously_held_by_other_task(dispatch, level, snapshot):
+    """The caller's snapshot may show that job as pending, but it has finished."""
+    dispatch_single("k", task=record_run)
+    with caller_at_level(level, snapshot) as other:
         other.begin()
         assert other.do(Job.objects.filter(dedup_id="k").count) == 1
-        finished()
+        finish_holder()
         assert other.do(dispatch, "k").added
         other.commit()
 
 
-def spelled(right, flag, holder):
-    if right == "skipped" and flag == "replace" and holder.status == "pending":
+def expected_outcome(outcome, flag, holder):
+    if outcome == "skipped" and flag == "replace" and holder.status == "pending":
         return "replaced"
-    if right == "skipped" and flag == "rerun" and holder.status == "running":
+    if outcome == "skipped" and flag == "rerun" and holder.status == "running":
         return "rerun"
-    return right
+    return outcome
 
 
-def code_of(error):
-    """The error as docs/dedup.md names it."""
+def error_code(error):
+    """Return the error's name or code as it appears in docs/dedup.md."""
     if isinstance(error, DispatchConflict):
         return "DispatchConflict"
     if DATABASE == "postgres":
@@ -194,9 +199,9 @@ def code_of(error):
     return str(error.args[0])
 
 
-def test_the_docs_have_these_levels():
-    """docs/dedup.md, cell by cell, for this database."""
-    shown = dict.fromkeys(LEVELS, (RIGHT, RIGHT))  # the table lists only the exceptions
+def test_documented_isolation_table_matches():
+    """The table in docs/dedup.md matches LEVELS for this database."""
+    shown = dict.fromkeys(LEVELS, (RIGHT, RIGHT))  # the docs list only exceptions
     for databases, level, *cells in documents.table("database", documents.DEDUP):
         if DATABASE in databases.lower():
             level, _, snapshot = level.partition(", innodb_snapshot_isolation ")
@@ -206,20 +211,20 @@ def test_the_docs_have_these_levels():
 
 
 @pytest.mark.skipif(DATABASE not in ("mysql", "sqlite", "mariadb"), reason="see above")
-@levels
-def test_who_is_kept_out(level, snapshot):
-    """A rival of a caller that has looked waits for its end, or the server chooses a victim."""
+@for_each_level
+def test_concurrent_dispatch_is_blocked_by_caller_read(level, snapshot):
+    """A concurrent dispatch waits for the caller's transaction, or one of them deadlocks."""
     if LEVELS[level, snapshot][0] is not KEPT_OUT:
         pytest.skip("no reader is")
-    with at(level, snapshot) as other, caller() as rival:
+    with caller_at_level(level, snapshot) as other, caller() as rival:
         other.begin()
         assert not other.do(Job.objects.filter(dedup_id="k").count)
-        theirs = rival.start(one, "k")
+        theirs = rival.start(dispatch_single, "k")
         rival.wait_until_sent("INSERT")
         try:
-            ours = other.do(one, "k")
+            ours = other.do(dispatch_single, "k")
         except OperationalError as error:
-            assert code_of(error) in LEVELS[level, snapshot][0]
+            assert error_code(error) in LEVELS[level, snapshot][0]
             other.rollback()
             assert theirs.result(60).added
             return
@@ -229,13 +234,13 @@ def test_who_is_kept_out(level, snapshot):
 
 
 @pytest.mark.skipif(DATABASE != "postgres", reason="elsewhere the holder is found")
-@both_ways
-def test_a_hidden_holder_leaves_the_transaction_usable(dispatch):
-    """DispatchConflict says what to do, and the caller may go on without the job."""
+@single_and_batch
+def test_invisible_holder_leaves_transaction_usable(dispatch):
+    """DispatchConflict explains the fix, and the caller can continue without the job."""
     with caller(isolation="REPEATABLE READ") as other:
         other.begin()
         other.do(Job.objects.count)
-        one("k")
+        dispatch_single("k")
         with pytest.raises(DispatchConflict, match="snapshot can't see") as caught:
             other.do(dispatch, "k")
         assert "repeat the whole transaction" in str(caught.value)
@@ -246,10 +251,10 @@ def test_a_hidden_holder_leaves_the_transaction_usable(dispatch):
 
 
 @pytest.mark.skipif(DATABASE not in ("mysql", "mariadb"), reason="InnoDB's own")
-@both_ways
-def test_a_level_for_one_transaction_alone(dispatch):
-    """The session does not tell of it; a holder that it hides is found all the same."""
-    with at(None, "OFF" if DATABASE == "mariadb" else None) as other:
+@single_and_batch
+def test_isolation_level_set_for_single_transaction(dispatch):
+    """The session doesn't report such a level, but a holder hidden by it is still found."""
+    with caller_at_level(None, "OFF" if DATABASE == "mariadb" else None) as other:
         other.do(
             lambda: connection.cursor().execute(
                 "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
@@ -262,28 +267,30 @@ def test_a_level_for_one_transaction_alone(dispatch):
             )
         )
         assert not other.do(Job.objects.exists)
-        winner = one("k").job
-        done = other.do(dispatch, "k")
-        assert (done.job.pk, done.outcome) == (winner.pk, "skipped")
+        winner = dispatch_single("k").job
+        result = other.do(dispatch, "k")
+        assert (result.job.pk, result.outcome) == (winner.pk, "skipped")
         other.commit()
 
 
 @pytest.mark.slow
-@levels
-def test_outside_a_transaction_the_level_makes_no_difference(
+@for_each_level
+def test_isolation_level_is_irrelevant_outside_transaction(
     level, snapshot, monkeypatch
 ):
-    """One job per id, no error, whatever the session's level is."""
+    """Each dedup id gets exactly one job, without errors, at any isolation level."""
     monkeypatch.setattr(jobs.dispatch, "TIME_LIMIT", DEADLINE)
     rounds, callers = 10, 4
 
     def dispatch_in_each_round(_):
-        done = []
-        with at(level, snapshot) as me:
+        result = []
+        with caller_at_level(level, snapshot) as me:
             for number in range(rounds):
-                done.append(me.do(one, f"k{number}"))
-                done.append(me.do(many, Dedup(f"k{number}", replace=True)))
-        return done
+                result.append(me.do(dispatch_single, f"k{number}"))
+                result.append(
+                    me.do(dispatch_in_batch, Dedup(f"k{number}", replace=True))
+                )
+        return result
 
     results = together(callers, dispatch_in_each_round)
     for number in range(2 * rounds):
@@ -294,7 +301,7 @@ def test_outside_a_transaction_the_level_makes_no_difference(
 
 
 @pytest.mark.skipif(DATABASE != "sqlite", reason="SQLite's own")
-@both_ways
+@single_and_batch
 def test_a_deferred_transaction_that_begins_with_a_dispatch(dispatch):
     """It takes the write lock before it looks, so that no other writer comes between."""
     with caller(isolation="DEFERRED") as other:

@@ -1,4 +1,4 @@
-"""Batches of dispatches with dedup ids: the answers of single ones, by few statements."""
+"""Tests that batches with dedup ids match single dispatches, using few statements."""
 
 import random
 from collections import Counter
@@ -31,7 +31,7 @@ FLAGS = [
     {"rerun": True, "replace": True},
     {"ttl": 60, "extend": True},
 ]
-inside_or_not = pytest.mark.parametrize(
+with_and_without_transaction = pytest.mark.parametrize(
     "inside", [False, True], ids=["alone", "inside"]
 )
 
@@ -47,8 +47,8 @@ def dispatch_many(specs, inside=False):
         return Job.objects.dispatch_many(specs)
 
 
-def holders(count, **traits):
-    """Jobs that have the ids 0 to count - 1, in one insert."""
+def create_holders(count, **traits):
+    """Bulk create jobs with the dedup ids 0 to count - 1."""
     return Job.objects.bulk_create(
         JobFactory.build(
             queue="default", dedup_id=str(n), dedup_hold="finished", **traits
@@ -57,18 +57,18 @@ def holders(count, **traits):
     )
 
 
-@inside_or_not
-def test_the_answers_of_single_dispatches(inside, monkeypatch):
-    """The same words and the same rows, for any mixture, over several statements' worth."""
+@with_and_without_transaction
+def test_batch_outcomes_match_single_dispatches(inside, monkeypatch):
+    """Outcomes and rows match for any mix of states and flags, across several chunks."""
     monkeypatch.setattr(duplicates, "MAX_IDS_PER_QUERY", 7)
     monkeypatch.setattr(insert, "ROWS", 5)
-    dice = random.Random(7)
+    rng = random.Random(7)
     cases = [
         (state, number % len(FLAGS))
         for state in [*TRAITS, "new"]
         for number in range(2 * len(FLAGS))
     ]
-    dice.shuffle(cases)
+    rng.shuffle(cases)
     specs = []
     for number, (state, flags) in enumerate(cases):
         for prefix in ("single", "batch"):
@@ -89,11 +89,14 @@ def test_the_answers_of_single_dispatches(inside, monkeypatch):
     many = dispatch_many(
         [spec(f"batch {n}", 3, n, **FLAGS[f]) for n, f in specs], inside
     )
-    assert [one.outcome for one in single] == [one.outcome for one in many]
-    assert {"added", "skipped", "replaced", "rerun"} <= {one.outcome for one in many}
+    assert [item.outcome for item in single] == [item.outcome for item in many]
+    assert {"added", "skipped", "replaced", "rerun"} <= {item.outcome for item in many}
     rows = table()
-    for one, other in zip(single, many, strict=True):
-        first, second = told(rows[one.job.pk]), told(rows[other.job.pk])
+    for item, other in zip(single, many, strict=True):
+        first, second = (
+            compared_columns(rows[item.job.pk]),
+            compared_columns(rows[other.job.pk]),
+        )
         assert first == {**second, "dedup_id": first["dedup_id"]}
     released = Counter(
         row["released_dedup_id"].split()[0]
@@ -101,19 +104,19 @@ def test_the_answers_of_single_dispatches(inside, monkeypatch):
         if row["released_dedup_id"]
     )
     assert released["single"] == released["batch"] > 0
-    new = [one.job.pk for one in many if one.added]
+    new = [item.job.pk for item in many if item.added]
     assert new == sorted(new)
 
 
-def told(row):
+def compared_columns(row):
     names = ("dedup_id", "status", "args", "next_args", "rerun", "suppressed", "claims")
     return {name: row[name] for name in names}
 
 
-@inside_or_not
-def test_the_first_of_a_free_id_is_the_holder_for_the_others(inside):
-    """The others change it as single dispatches would, and are counted."""
-    done = dispatch_many(
+@with_and_without_transaction
+def test_first_spec_with_free_id_becomes_holder(inside):
+    """Later specs with that id modify the holder as single dispatches would, and are counted."""
+    results = dispatch_many(
         [
             spec("a", 1, 1),
             spec("b", 2, 2),
@@ -122,42 +125,51 @@ def test_the_first_of_a_free_id_is_the_holder_for_the_others(inside):
         ],
         inside,
     )
-    assert [one.outcome for one in done] == ["added", "added", "replaced", "skipped"]
-    assert [one.job.pk for one in done[2:]] == [done[0].job.pk] * 2
-    assert (done[0].job.args, done[0].job.suppressed) == ([3, 3], 2)
+    assert [item.outcome for item in results] == [
+        "added",
+        "added",
+        "replaced",
+        "skipped",
+    ]
+    assert [item.job.pk for item in results[2:]] == [results[0].job.pk] * 2
+    assert (results[0].job.args, results[0].job.suppressed) == ([3, 3], 2)
     rows = {row["dedup_id"]: row for row in table().values()}
     assert (rows["a"]["args"], rows["a"]["suppressed"]) == ([3, 3], 2)
     assert (rows["b"]["suppressed"], rows["b"]["last_suppressed_at"]) == (0, None)
 
 
-def newest(*args, dedup=None, key="doc"):
+def superseding_spec(*args, dedup=None, key="doc"):
     return add.using(dedup=dedup, concurrency=Concurrency(key, supersedes=True)).spec(
         *args
     )
 
 
-def of_key(key, *args, dedup):
+def keyed_spec(key, *args, dedup):
     return add.using(dedup=dedup, concurrency=key).spec(*args)
 
 
 REPLACE = Dedup("a", replace=True)
-# By name: the dispatches before the batch, and those of the batch.
-MEETINGS = {
+# Maps each scenario's name to (specs dispatched beforehand, specs of the batch).
+SCENARIOS = {
     "a holder is superseded": (
-        [of_key("doc", 0, 0, dedup="a")],
-        [newest(1, 1), of_key("doc", 2, 2, dedup="a")],
+        [keyed_spec("doc", 0, 0, dedup="a")],
+        [superseding_spec(1, 1), keyed_spec("doc", 2, 2, dedup="a")],
     ),
     "a new holder is superseded": (
         [],
-        [newest(1, 1, dedup="a"), newest(2, 2), newest(3, 3, dedup="a")],
+        [
+            superseding_spec(1, 1, dedup="a"),
+            superseding_spec(2, 2),
+            superseding_spec(3, 3, dedup="a"),
+        ],
     ),
     "a holder leaves the key in time": (
-        [of_key("doc", 0, 0, dedup="a")],
-        [of_key("other", 1, 1, dedup=REPLACE), newest(2, 2)],
+        [keyed_spec("doc", 0, 0, dedup="a")],
+        [keyed_spec("other", 1, 1, dedup=REPLACE), superseding_spec(2, 2)],
     ),
     "a holder gets the key in time": (
-        [of_key("other", 0, 0, dedup="a")],
-        [of_key("doc", 1, 1, dedup=REPLACE), newest(2, 2)],
+        [keyed_spec("other", 0, 0, dedup="a")],
+        [keyed_spec("doc", 1, 1, dedup=REPLACE), superseding_spec(2, 2)],
     ),
     "a new holder has expired": (
         [],
@@ -179,29 +191,32 @@ MEETINGS = {
 }
 
 
-@inside_or_not
-@pytest.mark.parametrize("name", MEETINGS)
-def test_a_batch_equals_its_dispatches_one_by_one(name, inside):
-    before, specs = MEETINGS[name]
+@with_and_without_transaction
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_batch_is_equivalent_to_sequential_dispatches(name, inside):
+    before, specs = SCENARIOS[name]
     seen = []
-    for batches in ([[one] for one in specs], [specs]):
+    for batches in ([[item] for item in specs], [specs]):
         Job.objects.all().delete()
         Job.objects.dispatch_many(before)
-        done = [one for batch in batches for one in dispatch_many(batch, inside)]
+        results = [item for batch in batches for item in dispatch_many(batch, inside)]
         jobs = list(Job.objects.order_by("pk"))
         due = set(Job.objects.due())
         seen.append(
             (
-                [(jobs.index(one.job), one.outcome) for one in done],
-                [(told(vars(job)), job.concurrency_key, job in due) for job in jobs],
+                [(jobs.index(item.job), item.outcome) for item in results],
+                [
+                    (compared_columns(vars(job)), job.concurrency_key, job in due)
+                    for job in jobs
+                ],
             )
         )
     assert seen[0] == seen[1]
 
 
-def test_duplicates_that_supersede_only_their_own_keys_stay_one_batch():
-    """So that their ids are taken in sorted order, and by one look-up."""
-    specs = [newest(n, n, dedup=f"id {n}", key=f"key {n}") for n in range(4)]
+def test_specs_superseding_only_own_keys_stay_in_one_batch():
+    """An unsplit batch takes its dedup ids in sorted order, with a single lookup."""
+    specs = [superseding_spec(n, n, dedup=f"id {n}", key=f"key {n}") for n in range(4)]
     dispatch_many(specs[:2])
     with mock.patch.object(
         duplicates, "find_holders", wraps=duplicates.find_holders
@@ -210,11 +225,11 @@ def test_duplicates_that_supersede_only_their_own_keys_stay_one_batch():
     assert find.call_count == 1
 
 
-@inside_or_not
+@with_and_without_transaction
 def test_several_dispatches_to_one_holder(inside):
-    """All of them count, and the last replacement is the one that stays."""
-    holders(1)
-    done = dispatch_many(
+    """Every duplicate is counted, and the last replacement wins."""
+    create_holders(1)
+    results = dispatch_many(
         [
             spec("0"),
             spec("0", 3, 3, replace=True),
@@ -223,7 +238,7 @@ def test_several_dispatches_to_one_holder(inside):
         ],
         inside,
     )
-    assert [one.outcome for one in done] == [
+    assert [item.outcome for item in results] == [
         "skipped",
         "replaced",
         "replaced",
@@ -233,50 +248,51 @@ def test_several_dispatches_to_one_holder(inside):
     assert (row["args"], row["suppressed"]) == ([4, 4], 4)
 
 
-@inside_or_not
+@with_and_without_transaction
 @pytest.mark.parametrize("state", ["new", *TRAITS])
-def test_statements_are_few_however_many_ids(inside, state):
-    """A batch of 60 ids is no more of them than one of 20."""
+def test_query_count_is_independent_of_batch_size(inside, state):
+    """Apart from INSERTs, a batch of 60 ids takes as many statements as one of 20."""
     counts = []
     for size in (20, 60):
         Job.objects.all().delete()
         if state != "new":
-            holders(size, **TRAITS[state])
+            create_holders(size, **TRAITS[state])
         specs = [spec(str(n)) for n in range(size)]
         random.Random(1).shuffle(specs)
         with statements() as sent:
-            words = {one.outcome for one in dispatch_many(specs, inside)}
-        assert words == {"added" if state in ("new", "succeeded") else "skipped"}
-        inserts = [one for one in sent if one.startswith("INSERT")]
-        # Django 5.2 takes SQLite for one with 999 parameters, and cuts an INSERT of 60 rows.
+            outcomes = {item.outcome for item in dispatch_many(specs, inside)}
+        assert outcomes == {"added" if state in ("new", "succeeded") else "skipped"}
+        inserts = [item for item in sent if item.startswith("INSERT")]
+        # Django 5.2 assumes a limit of 999 parameters on SQLite, and so splits an
+        # INSERT of 60 rows.
         assert len(inserts) <= 3
         counts.append(len(sent) - len(inserts))
     assert counts[0] == counts[1] <= 16
 
 
 @pytest.mark.parametrize("known", [0, 1000])
-def test_thousands_of_ids_in_no_order(known):
-    """Each of them once, ids of jobs in the order of the specs."""
-    holders(known)
+def test_thousands_of_shuffled_ids(known):
+    """Each dedup id is stored once, and job ids follow the order of the specs."""
+    create_holders(known)
     names = [str(n) for n in range(2500)]
     random.Random(3).shuffle(names)
-    done = Job.objects.dispatch_many(spec(name) for name in names)
-    assert [one.job.dedup_id for one in done] == names
-    assert Counter(one.outcome.value for one in done) == Counter(
+    results = Job.objects.dispatch_many(spec(name) for name in names)
+    assert [item.job.dedup_id for item in results] == names
+    assert Counter(item.outcome.value for item in results) == Counter(
         {"added": 2500 - known, **({"skipped": known} if known else {})}
     )
-    new = [one.job.pk for one in done if one.added]
+    new = [item.job.pk for item in results if item.added]
     assert new == sorted(new)
     assert Job.objects.filter(dedup_id__isnull=False).count() == 2500
     stored = dict(Job.objects.values_list("pk", "dedup_id"))
-    assert all(stored[one.job.pk] == one.job.dedup_id for one in done)
+    assert all(stored[item.job.pk] == item.job.dedup_id for item in results)
     assert not Job.objects.filter(released_dedup_id__isnull=False).exists()
 
 
 @pytest.mark.skipif(settings.DATABASE == "sqlite", reason="a writer is alone")
 def test_holders_are_locked_by_ascending_primary_key():
-    """In one statement for each slice, whatever the order of the specs."""
-    holders(5, succeeded=True)
+    """Each chunk is locked in one ordered statement, whatever the order of the specs."""
+    create_holders(5, succeeded=True)
     with statements() as sent:
         Job.objects.dispatch_many([spec(str(n)) for n in (3, 1, 4, 0, 2)])
     (lock,) = [sql for sql in sent if "FOR UPDATE" in sql]

@@ -1,4 +1,4 @@
-"""Rerun: a dispatch during a run is followed by exactly one more run, whatever ends the first."""
+"""Tests that rerun=True during a run causes exactly one more run, however the first ends."""
 
 from datetime import timedelta
 from uuid import uuid4
@@ -30,78 +30,80 @@ def settle(job, outcome):
     return Job.objects.settle([(job, outcome)])[0].verdict.value
 
 
-def lease_ends(job):
+def expire_lease(job):
     Job.objects.filter(pk=job.id).update(processing_until=DatabaseNow(-1))
 
 
 @pytest.fixture
 def running():
-    """A claimed job of the id, with two attempts left."""
+    """Return a claimed job with the dedup id "k" and max_attempts=2."""
     Job.objects.dispatch(add, [1, 2], dedup="k", max_attempts=2)
     (job,) = claim()
     return job
 
 
-# --- What may end the run
+# --- Ways in which a run can end
 
 
-def succeeds(job):
+def end_with_success(job):
     assert settle(job, Succeeded("3")) == "written"
 
 
-def fails(job):
+def end_with_failure(job):
     assert settle(job, Failed(ERROR)) == "written"
 
 
-def is_to_be_retried(job):
+def end_with_retry(job):
     assert settle(job, RetryLater(timedelta(hours=1), ERROR)) == "written"
 
 
-def is_snoozed(job):
+def end_with_snooze(job):
     assert settle(job, Snoozed(timedelta(hours=1))) == "written"
 
 
-def gives_itself_back(job):
+def end_with_released_outcome(job):
     assert settle(job, Released()) == "written"
 
 
-def is_given_back_by_a_stop(job):
+def end_with_worker_shutdown(job):
     assert Job.objects.release(job.token) == {job.id}
 
 
-def dies_with_its_worker(job):
+def end_with_worker_death(job):
     assert Job.objects.release(job.token, death="killed by SIGKILL") == {job.id}
 
 
-def loses_its_lease(job):
-    """The next claim finds it, in the test."""
-    lease_ends(job)
+def end_with_expired_lease(job):
+    """Expire the job's lease. The test's next claim recovers the job."""
+    expire_lease(job)
 
 
-ENDS = [
-    succeeds,
-    fails,
-    is_to_be_retried,
-    is_snoozed,
-    gives_itself_back,
-    is_given_back_by_a_stop,
-    dies_with_its_worker,
-    loses_its_lease,
+RUN_ENDINGS = [
+    end_with_success,
+    end_with_failure,
+    end_with_retry,
+    end_with_snooze,
+    end_with_released_outcome,
+    end_with_worker_shutdown,
+    end_with_worker_death,
+    end_with_expired_lease,
 ]
-whatever_ends_it = pytest.mark.parametrize("end", ENDS, ids=lambda end: end.__name__)
+for_each_run_ending = pytest.mark.parametrize(
+    "end", RUN_ENDINGS, ids=lambda end: end.__name__
+)
 
 
-@whatever_ends_it
-def test_ten_dispatches_during_a_run_give_one_more(running, end):
-    """At once, as a new round with nothing counted; and then no other."""
-    words = [dispatch(rerun=True).outcome for _ in range(10)]
-    assert set(words) == {"rerun"}
+@for_each_run_ending
+def test_ten_dispatches_during_run_cause_one_rerun(running, end):
+    """The rerun is due immediately, as a new round with reset counters, and runs once."""
+    outcomes = [dispatch(rerun=True).outcome for _ in range(10)]
+    assert set(outcomes) == {"rerun"}
     end(running)
     (again,) = claim()
     assert again.id == running.id
     assert (again.round, again.attempts, again.recoveries) == (2, 0, 0)
     assert not row(again)["rerun"]
-    succeeds(again)
+    end_with_success(again)
     assert claim() == []
     after = row(again)
     assert (after["status"], after["claims"], after["round"]) == ("succeeded", 2, 2)
@@ -109,10 +111,10 @@ def test_ten_dispatches_during_a_run_give_one_more(running, end):
     assert Job.objects.count() == 1
 
 
-@whatever_ends_it
+@for_each_run_ending
 @pytest.mark.parametrize("replace_last", [True, False])
-def test_the_newest_arguments_are_run(running, end, replace_last):
-    """Those of the last dispatch that was to replace; the run under way keeps its own."""
+def test_rerun_uses_newest_arguments(running, end, replace_last):
+    """The last dispatch with replace=True wins. The current run keeps its arguments."""
     dispatch(3, 4, rerun=True, replace=True)
     dispatch(5, 6, rerun=True, replace=True)
     if not replace_last:
@@ -127,26 +129,28 @@ def test_the_newest_arguments_are_run(running, end, replace_last):
     assert after["next_args"] is after["next_kwargs"] is None
 
 
-def test_keyword_arguments_come_along(running):
-    """Positional and keyword arguments are one set: none is left from before."""
+def test_rerun_replaces_keyword_arguments(running):
+    """Positional and keyword arguments are replaced together, leaving no old values."""
     Job.objects.dispatch(
         add, kwargs={"a": 5, "b": 6}, dedup=Dedup("k", rerun=True, replace=True)
     )
-    succeeds(running)
+    end_with_success(running)
     (again,) = claim()
     assert (again.args, again.kwargs) == ("[]", '{"a":5,"b":6}')
 
 
-def test_without_replace_the_arguments_stay(running):
+def test_rerun_without_replace_keeps_arguments(running):
     dispatch(3, 4, rerun=True)
-    succeeds(running)
+    end_with_success(running)
     (again,) = claim()
     assert again.args == "[1,2]"
 
 
-@pytest.mark.parametrize("end", [fails, is_to_be_retried], ids=["fails", "retries"])
-def test_errors_of_the_round_before_are_kept(running, end):
-    """A new round starts anew, but what went wrong stays to be read."""
+@pytest.mark.parametrize(
+    "end", [end_with_failure, end_with_retry], ids=["fails", "retries"]
+)
+def test_rerun_keeps_errors_of_previous_round(running, end):
+    """A new round resets the job's counters, but keeps its error history."""
     dispatch(rerun=True)
     end(running)
     after = row(running)
@@ -155,49 +159,49 @@ def test_errors_of_the_round_before_are_kept(running, end):
     assert after["finished_at"] is after["result"] is None
 
 
-def test_a_result_of_the_round_before_is_not(running):
+def test_rerun_clears_result_of_previous_round(running):
     dispatch(rerun=True)
-    succeeds(running)
+    end_with_success(running)
     assert row(running)["result"] is None
 
 
-def test_a_crash_before_the_recovery_is_one_more_run_with_the_newest_arguments(running):
-    """The lease is over when the dispatch comes: the recovery itself is that run."""
-    lease_ends(running)
+def test_rerun_requested_after_lease_expiry_runs_once(running):
+    """If the lease has already expired, the recovery itself is the rerun."""
+    expire_lease(running)
     assert dispatch(3, 4, rerun=True, replace=True).outcome == "rerun"
     (again,) = claim()
     assert (again.args, again.round, again.recoveries) == ("[3,4]", 2, 0)
-    succeeds(again)
+    end_with_success(again)
     assert claim() == []
-    # The worker that lost it comes too late to end anything.
+    # The worker that lost the lease can no longer store an outcome.
     assert settle(running, Succeeded("3")) == "lost"
 
 
-def test_a_crash_of_the_second_run_is_an_ordinary_recovery(running):
-    """The flag was consumed by the first; nothing starts over again."""
+def test_crash_during_rerun_is_ordinary_recovery(running):
+    """The rerun flag was cleared when the first run ended, so no new round starts."""
     dispatch(rerun=True)
-    succeeds(running)
+    end_with_success(running)
     (again,) = claim()
-    lease_ends(again)
+    expire_lease(again)
     (recovered,) = claim()
     assert (recovered.round, recovered.recoveries) == (2, 1)
-    succeeds(recovered)
+    end_with_success(recovered)
     assert claim() == []
 
 
-def test_during_the_second_run_it_can_be_asked_for_again(running):
+def test_rerun_can_be_requested_during_rerun(running):
     dispatch(rerun=True)
-    succeeds(running)
+    end_with_success(running)
     (again,) = claim()
     assert dispatch(rerun=True).outcome == "rerun"
-    succeeds(again)
+    end_with_success(again)
     (third,) = claim()
     assert third.round == 3
 
 
 @pytest.mark.parametrize("asked", ["before", "after"])
 def test_cancel_and_rerun(running, asked, django_capture_on_commit_callbacks):
-    """A cancel clears the wish of before it; a dispatch after it is work that is wanted."""
+    """A cancel clears an earlier rerun request, but a later rerun request is honored."""
 
     def cancel():
         with django_capture_on_commit_callbacks(execute=True):
@@ -221,28 +225,28 @@ def test_cancel_and_rerun(running, asked, django_capture_on_commit_callbacks):
         assert row(again)["cancel_requested_at"] is None
 
 
-def test_a_holder_that_waits_needs_no_rerun():
-    """Pending: the run to come is the one that was asked for."""
+def test_pending_holder_needs_no_rerun():
+    """The upcoming run of a pending job already covers the new dispatch."""
     Job.objects.dispatch(add, [1, 2], dedup="k")
     assert dispatch(rerun=True).outcome == "skipped"
     (job,) = claim()
-    succeeds(job)
+    end_with_success(job)
     assert claim() == []
 
 
-def test_no_rerun_for_a_job_that_holds_the_id_no_more(running):
-    """Its window is over while it still runs: another job is made beside it."""
+def test_no_rerun_for_job_that_no_longer_holds_id(running):
+    """If the window expires during the run, a second job is added instead."""
     Job.objects.update(dedup_hold="", dedup_until=DatabaseNow(-1))
-    done = dispatch(3, 4, rerun=True)
-    assert done.added
+    result = dispatch(3, 4, rerun=True)
+    assert result.added
     assert not row(running)["rerun"]
-    assert {job.id for job in claim()} == {done.job.id}
+    assert {job.id for job in claim()} == {result.job.id}
 
 
-def test_an_answer_that_was_lost_is_not_taken_for_a_run_of_its_own(running):
-    """The settle that began the new round is recognised as written when it is sent again."""
+def test_repeated_settle_does_not_end_rerun(running):
+    """A settle that started the new round is recognized as written when it's resent."""
     dispatch(rerun=True)
-    succeeds(running)
+    end_with_success(running)
     assert settle(running, Succeeded("3")) == "written"
     (again,) = claim(token=uuid4())
     assert settle(running, Succeeded("3")) == "written"

@@ -1,7 +1,7 @@
-"""Dedup in transactions: every error x database x in or out of atomic, as docs/dedup.md says.
+"""Tests for each database error in docs/dedup.md, inside and outside transactions.
 
-The callers are threads with real transactions. What can't be brought about at will, such as
-a deadlock of three, is raised in the place of a statement.
+The callers are threads with real transactions. Errors that can't be provoked reliably,
+such as a three-way deadlock, are injected in place of a statement.
 """
 
 import re
@@ -45,22 +45,24 @@ from tests.tasks import add, record_run
 pytestmark = pytest.mark.django_db(transaction=True)
 
 DATABASE = settings.DATABASE
-on_servers = pytest.mark.skipif(DATABASE == "sqlite", reason="no row locks")
-on_postgres = pytest.mark.skipif(DATABASE != "postgres", reason="PostgreSQL's own")
-on_sqlite = pytest.mark.skipif(DATABASE != "sqlite", reason="SQLite's own")
+requires_row_locks = pytest.mark.skipif(DATABASE == "sqlite", reason="no row locks")
+postgres_only = pytest.mark.skipif(DATABASE != "postgres", reason="PostgreSQL's own")
+sqlite_only = pytest.mark.skipif(DATABASE != "sqlite", reason="SQLite's own")
 
 
-def one(dedup="k", *args, task=add):
+def dispatch_single(dedup="k", *args, task=add):
     return Job.objects.dispatch(task, args or (1, 2), dedup=dedup)
 
 
-def many(dedup="k", *args, task=add):
-    """The same by a batch."""
+def dispatch_in_batch(dedup="k", *args, task=add):
+    """Dispatch the job as part of a batch and return its result."""
     spec = task.using(dedup=dedup).spec(*(args or (1, 2)))
     return Job.objects.dispatch_many([add.spec(0, 0), spec])[1]
 
 
-both_ways = pytest.mark.parametrize("dispatch", [one, many], ids=["one", "many"])
+single_and_batch = pytest.mark.parametrize(
+    "dispatch", [dispatch_single, dispatch_in_batch], ids=["one", "many"]
+)
 
 
 def finish(job):
@@ -74,62 +76,62 @@ def time_limit(seconds):
 
 
 @contextmanager
-def looking_past_the_holder():
-    """Let the next look at the holder see nothing, as if a rival committed just after it."""
-    looks = []
+def miss_first_lookup():
+    """Make the next holder lookup find nothing, as if a rival committed just after it."""
+    lookups = []
 
     find_holders = duplicates.find_holders
 
     def find_nothing_at_first(*args, **options):
-        looks.append(args)
-        return {} if len(looks) == 1 else find_holders(*args, **options)
+        lookups.append(args)
+        return {} if len(lookups) == 1 else find_holders(*args, **options)
 
     with mock.patch.object(duplicates, "find_holders", find_nothing_at_first):
-        yield looks
+        yield lookups
 
 
-# --- A lost insert
+# --- Losing the race to insert
 
 
-@both_ways
-def test_a_lost_insert_is_answered_outside(dispatch):
-    """The insert fails; the next pass finds the winner."""
-    winner = one().job
-    with looking_past_the_holder() as looks:
-        done = dispatch()
-    assert len(looks) == 2
-    assert (done.job.pk, done.outcome) == (winner.pk, "skipped")
+@single_and_batch
+def test_lost_insert_race_outside_transaction(dispatch):
+    """The INSERT fails, and the next lookup finds the winning job."""
+    winner = dispatch_single().job
+    with miss_first_lookup() as lookups:
+        result = dispatch()
+    assert len(lookups) == 2
+    assert (result.job.pk, result.outcome) == (winner.pk, "skipped")
 
 
-@both_ways
+@single_and_batch
 @pytest.mark.parametrize("depth", [1, 2, 3])
-def test_018_a_lost_insert_leaves_the_callers_transaction_usable(dispatch, depth):
-    """On PostgreSQL, too: it goes on, and commits what came before and after."""
-    winner = one().job
+def test_lost_insert_race_leaves_transaction_usable(dispatch, depth):
+    """Even on PostgreSQL, the transaction commits its earlier and later writes."""
+    winner = dispatch_single().job
 
     def work(left):
         with transaction.atomic():
             Effect.objects.create(name="before")
             if left > 1:
                 return work(left - 1)
-            with looking_past_the_holder() as looks:
-                done = dispatch()
-            assert len(looks) == 2
+            with miss_first_lookup() as lookups:
+                result = dispatch()
+            assert len(lookups) == 2
             Effect.objects.create(name="after")
-        return done
+        return result
 
-    done = work(depth)
-    assert (done.job.pk, done.outcome) == (winner.pk, "skipped")
+    result = work(depth)
+    assert (result.job.pk, result.outcome) == (winner.pk, "skipped")
     assert Effect.objects.filter(name="before").count() == depth
     assert Effect.objects.filter(name="after").count() == 1
     assert Job.objects.filter(dedup_id="k").count() == 1
 
 
 def _view(request, fails):
-    for dispatch in (one, one, many):
+    for dispatch in (dispatch_single, dispatch_single, dispatch_in_batch):
         dispatch()
-    with looking_past_the_holder():
-        one()
+    with miss_first_lookup():
+        dispatch_single()
     Effect.objects.create(name="of the request")
     if fails == "fails":
         raise ZeroDivisionError
@@ -141,8 +143,8 @@ urlpatterns = [path("<fails>", _view)]
 
 @pytest.mark.urls(__name__)
 @pytest.mark.parametrize("fails", ["fails", "succeeds"])
-def test_018_atomic_requests(client, fails, monkeypatch):
-    """A request's transaction is the caller's: all of it is stored, or nothing."""
+def test_atomic_requests(client, fails, monkeypatch):
+    """With ATOMIC_REQUESTS, dispatches commit or roll back with the request."""
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
     client.raise_request_exception = False
     response = client.get(f"/{fails}")
@@ -152,17 +154,17 @@ def test_018_atomic_requests(client, fails, monkeypatch):
     assert Job.objects.filter(dedup_id="k").count() == kept
 
 
-@both_ways
+@single_and_batch
 def test_autocommit_turned_off(dispatch):
-    """A transaction without atomic() is a transaction: a lost insert does not spoil it."""
-    winner = one().job
+    """A lost insert race doesn't break a manually managed transaction either."""
+    winner = dispatch_single().job
     (running,) = claim()
     transaction.set_autocommit(False)
     try:
         Effect.objects.create(name="before")
-        with looking_past_the_holder():
-            done = dispatch()
-        assert (done.job.pk, done.outcome) == (winner.pk, "skipped")
+        with miss_first_lookup():
+            result = dispatch()
+        assert (result.job.pk, result.outcome) == (winner.pk, "skipped")
         assert dispatch("j").added
         transaction.commit()
     finally:
@@ -173,48 +175,50 @@ def test_autocommit_turned_off(dispatch):
     assert set(Job.objects.values_list("dedup_id", flat=True)) >= {"k", "j"}
 
 
-# --- Errors that pass, raised in the place of a statement
+# --- Injected transient errors
 
-# What each database says: a driver's number, or the name of psycopg's class, or the message.
-TROUBLE = {
+# How each database reports each error: a MySQL error number, a psycopg class name, or a
+# SQLite message.
+TRANSIENT_ERRORS = {
     "deadlock": {"postgres": "DeadlockDetected", "mysql": 1213, "mariadb": 1213},
     "lock wait": {"postgres": "LockNotAvailable", "mysql": 1205, "mariadb": 1205},
     "serialization": {"postgres": "SerializationFailure", "mariadb": 1020},
     "locked file": {"sqlite": "database is locked"},
 }
-# What is raised inside the caller's transaction. Outside, all of it is run again.
-INSIDE = {
+# The exception raised inside the caller's transaction. Outside a transaction, the
+# dispatch is retried.
+RAISED_IN_TRANSACTION = {
     "deadlock": OperationalError,
     "lock wait": DispatchConflict,
     "serialization": OperationalError,
     "locked file": OperationalError,
 }
-troubles = pytest.mark.parametrize(
-    "trouble", [name for name in TROUBLE if DATABASE in TROUBLE[name]]
+for_each_transient_error = pytest.mark.parametrize(
+    "trouble", [name for name in TRANSIENT_ERRORS if DATABASE in TRANSIENT_ERRORS[name]]
 )
-# A holder, the dispatch, and the statement that meets the trouble.
-WAYS = {
+# Maps each dispatch path to (state of the holder, dedup options, statement that fails).
+DISPATCH_PATHS = {
     "insert": (None, Dedup("k"), "INSERT"),
     "change of a holder": ("pending", Dedup("k", replace=True), "UPDATE {table}"),
     "take-over": ("finished", Dedup("k"), "UPDATE {table}"),
 }
-ways = pytest.mark.parametrize("way", WAYS)
+for_each_dispatch_path = pytest.mark.parametrize("way", DISPATCH_PATHS)
 
 
-def error_of(trouble):
-    told = TROUBLE[trouble][DATABASE]
-    if isinstance(told, int):
-        return OperationalError(told, "as the test asked")
-    error = OperationalError(told)
+def build_error(trouble):
+    code = TRANSIENT_ERRORS[trouble][DATABASE]
+    if isinstance(code, int):
+        return OperationalError(code, "as the test asked")
+    error = OperationalError(code)
     if DATABASE == "postgres":
         import psycopg.errors
 
-        error.__cause__ = getattr(psycopg.errors, told)("as the test asked")
+        error.__cause__ = getattr(psycopg.errors, code)("as the test asked")
     return error
 
 
 def prepare(way):
-    state, dedup, statement = WAYS[way]
+    state, dedup, statement = DISPATCH_PATHS[way]
     if state is not None:
         JobFactory(
             queue="default",
@@ -225,8 +229,8 @@ def prepare(way):
     return dedup, statement.format(table=connection.ops.quote_name("leasequeue_job"))
 
 
-def test_the_docs_have_these_troubles():
-    """The temporary errors of docs/dedup.md, one by one, for this database."""
+def test_documented_transient_errors_match():
+    """The transient errors listed in docs/dedup.md match these tables for this database."""
     shown = {}
     for trouble, codes, inside in re.findall(
         r"^- \*\*A (.+?)(?: failure)?\*\* \((.+?)\).* raises `(\w+)`",
@@ -236,41 +240,42 @@ def test_the_docs_have_these_troubles():
         code = re.search(rf'{DATABASE}[^;]*? ("[^"]+"|\d\w+)', codes, re.I)
         shown[trouble] = (code[1].strip('"') if code else "", inside)
     assert shown == {
-        trouble: (told_as(trouble), INSIDE[trouble].__name__) for trouble in TROUBLE
+        trouble: (documented_code(trouble), RAISED_IN_TRANSACTION[trouble].__name__)
+        for trouble in TRANSIENT_ERRORS
     }
 
 
-def told_as(trouble):
-    told = TROUBLE[trouble].get(DATABASE, "")
-    if DATABASE == "postgres" and told:
+def documented_code(trouble):
+    code = TRANSIENT_ERRORS[trouble].get(DATABASE, "")
+    if DATABASE == "postgres" and code:
         import psycopg.errors
 
-        return getattr(psycopg.errors, told).sqlstate
-    return str(told)
+        return getattr(psycopg.errors, code).sqlstate
+    return str(code)
 
 
-@both_ways
-@troubles
-@ways
-def test_passing_trouble_outside_is_run_again(trouble, way, dispatch):
-    """Three times in a row: the caller hears nothing of it."""
+@single_and_batch
+@for_each_transient_error
+@for_each_dispatch_path
+def test_transient_error_outside_transaction_is_retried(trouble, way, dispatch):
+    """Three consecutive failures are retried without the caller noticing."""
     dedup, statement = prepare(way)
-    with failing(error_of(trouble), times=3, match=statement) as refused:
-        done = dispatch(dedup, 3, 4)
+    with failing(build_error(trouble), times=3, match=statement) as refused:
+        result = dispatch(dedup, 3, 4)
     assert len(refused) == 3
-    assert done.outcome == ("replaced" if way.startswith("change") else "added")
+    assert result.outcome == ("replaced" if way.startswith("change") else "added")
     assert Job.objects.filter(dedup_id="k").count() == 1
-    assert row(done.job)["args"] == [3, 4]
+    assert row(result.job)["args"] == [3, 4]
 
 
-@both_ways
-@troubles
-@ways
-def test_passing_trouble_outside_that_stays(trouble, way, dispatch):
-    """After the time limit of a dispatch: an error that says what happened, nothing stored."""
+@single_and_batch
+@for_each_transient_error
+@for_each_dispatch_path
+def test_persistent_error_outside_transaction_raises_conflict(trouble, way, dispatch):
+    """After its time limit, the dispatch raises DispatchConflict and stores nothing."""
     dedup, statement = prepare(way)
     before = table()
-    always = failing(error_of(trouble), times=10**6, match=statement)
+    always = failing(build_error(trouble), times=10**6, match=statement)
     with (
         time_limit(0.3),
         time_of_reruns(),
@@ -289,24 +294,28 @@ def test_passing_trouble_outside_that_stays(trouble, way, dispatch):
     assert table() == before
 
 
-@both_ways
-@troubles
-@ways
-def test_passing_trouble_inside_is_not_run_again(trouble, way, dispatch):
-    """It is the transaction's affair: raised at once, and what was done goes back with it."""
+@single_and_batch
+@for_each_transient_error
+@for_each_dispatch_path
+def test_transient_error_inside_transaction_is_not_retried(trouble, way, dispatch):
+    """The error is raised immediately, and the caller's transaction is rolled back."""
     dedup, statement = prepare(way)
     before = table()
-    always = failing(error_of(trouble), times=10**6, match=statement)
-    with pytest.raises(INSIDE[trouble]), transaction.atomic(), always as refused:
+    always = failing(build_error(trouble), times=10**6, match=statement)
+    with (
+        pytest.raises(RAISED_IN_TRANSACTION[trouble]),
+        transaction.atomic(),
+        always as refused,
+    ):
         dispatch(dedup, 3, 4)
     assert len(refused) == 1
     assert table() == before
 
 
-@both_ways
+@single_and_batch
 @pytest.mark.parametrize("inside", [False, True], ids=["outside", "inside"])
-def test_a_lost_connection_is_raised(dispatch, inside):
-    """It is unknown what became of the statement."""
+def test_lost_connection_is_not_retried(dispatch, inside):
+    """The dispatch isn't retried, because the statement's outcome is unknown."""
     always = failing(connection_lost(), times=10**6, match="INSERT")
     with pytest.raises(Error), always as refused:
         if inside:
@@ -317,11 +326,11 @@ def test_a_lost_connection_is_raised(dispatch, inside):
     assert len(refused) == 1
 
 
-@both_ways
+@single_and_batch
 @pytest.mark.parametrize("inside", [False, True], ids=["outside", "inside"])
-def test_the_id_of_another_task(dispatch, inside):
-    """DedupConflict, naming both, before anything is written; the transaction goes on."""
-    holder = one().job
+def test_dedup_id_of_other_task_raises_conflict(dispatch, inside):
+    """DedupConflict names both tasks, writes nothing and leaves the transaction usable."""
+    holder = dispatch_single().job
     before = table()
     if inside:
         with transaction.atomic():
@@ -337,12 +346,12 @@ def test_the_id_of_another_task(dispatch, inside):
     assert table() == before
 
 
-@on_postgres
-@both_ways
+@postgres_only
+@single_and_batch
 @pytest.mark.parametrize("inside", [False, True], ids=["outside", "inside"])
 @pytest.mark.parametrize("dedup", [None, "k"])
-def test_a_sequence_that_a_restore_left_behind(dispatch, inside, dedup):
-    """The violation is raised after one try, and says what to do."""
+def test_stale_id_sequence_after_restore(dispatch, inside, dedup):
+    """The IntegrityError is raised after one try, with a note that explains the fix."""
     kept = JobFactory(queue="default")
     with connection.cursor() as cursor:
         cursor.execute(
@@ -360,31 +369,31 @@ def test_a_sequence_that_a_restore_left_behind(dispatch, inside, dedup):
     assert set(table()) == {kept.pk}
 
 
-# --- A rival that does not commit
+# --- A concurrent transaction that doesn't commit
 
 
-@both_ways
-@on_servers
+@single_and_batch
+@requires_row_locks
 @pytest.mark.parametrize("inside", [False, True], ids=["outside", "inside"])
 @pytest.mark.parametrize("kind", ["new", "pending", "finished"])
-def test_the_wait_for_a_rival_is_bounded(dispatch, inside, kind):
-    """Then it says so, and the caller's transaction can go on without the job."""
+def test_lock_wait_is_bounded(dispatch, inside, kind):
+    """The wait ends in DispatchConflict, and the caller's transaction stays usable."""
     if kind != "new":
         finished = kind == "finished"
         holder = {"queue": "default", "dedup_hold": "finished", "succeeded": finished}
         JobFactory(dedup_id="k", **holder)
     before = table()
-    wanted = Dedup("k", replace=kind == "pending")
-    # On MySQL and MariaDB the session's own bound, in whole seconds, ends each wait.
+    requested = Dedup("k", replace=kind == "pending")
+    # On MySQL and MariaDB, each wait is ended by the session's lock timeout, in whole seconds.
     session = {} if DATABASE == "postgres" else {"innodb_lock_wait_timeout": 1}
     with caller() as rival, caller(**session) as other, time_limit(0.5):
         rival.begin()
-        rival.do(one, wanted)
+        rival.do(dispatch_single, requested)
         if inside:
             other.begin()
             other.do(Effect.objects.create, name="before")
         with pytest.raises(DispatchConflict) as caught:
-            other.do(dispatch, wanted, 3, 4)
+            other.do(dispatch, requested, 3, 4)
         if inside:
             other.do(Effect.objects.create, name="after")
             other.commit()
@@ -394,14 +403,14 @@ def test_the_wait_for_a_rival_is_bounded(dispatch, inside, kind):
     assert table() == before
 
 
-@on_sqlite
-@both_ways
+@sqlite_only
+@single_and_batch
 @pytest.mark.parametrize("inside", [False, True], ids=["outside", "inside"])
-def test_the_wait_for_the_file_is_bounded(dispatch, inside):
-    """A writer that does not commit: DispatchConflict outside, SQLite's own error inside."""
+def test_sqlite_file_lock_wait_is_bounded(dispatch, inside):
+    """The wait ends in DispatchConflict, or in SQLite's own error inside a transaction."""
     with caller() as rival, caller() as other, time_limit(0.5):
         rival.begin()
-        rival.do(one, "j")
+        rival.do(dispatch_single, "j")
         other.do(lambda: connection.cursor().execute("PRAGMA busy_timeout = 50"))
         with pytest.raises(OperationalError if inside else DispatchConflict):
             other.do(in_an_atomic_block, dispatch) if inside else other.do(dispatch)
@@ -414,21 +423,21 @@ def in_an_atomic_block(function):
         return function()
 
 
-@both_ways
-@on_servers
-def test_two_callers_that_take_ids_in_opposite_orders(dispatch):
-    """The server ends the ring: one gets its error, the other goes on."""
+@single_and_batch
+@requires_row_locks
+def test_taking_ids_in_opposite_order_deadlocks_one_caller(dispatch):
+    """The server resolves the deadlock: one caller gets the error and the other continues."""
     for key in ("a", "b"):
-        one(key)
+        dispatch_single(key)
     with caller() as first, caller() as second:
         for who, key in ((first, "a"), (second, "b")):
             who.begin()
             who.do(dispatch, key)
         waits = {first.start(dispatch, "b"): first, second.start(dispatch, "a"): second}
-        done, _ = wait(waits, timeout=60, return_when=FIRST_EXCEPTION)
-        (loser,) = [future for future in done if future.exception() is not None]
+        result, _ = wait(waits, timeout=60, return_when=FIRST_EXCEPTION)
+        (loser,) = [future for future in result if future.exception() is not None]
         usable = waits[loser].start(Effect.objects.create, name="after").exception(60)
-        # MySQL and MariaDB have undone the whole transaction, and Django knows.
+        # MySQL and MariaDB roll back the whole transaction, and Django marks it as broken.
         assert (usable is None) == (DATABASE == "postgres")
         waits[loser].rollback()
         (other,) = set(waits) - {loser}
@@ -441,30 +450,30 @@ def test_two_callers_that_take_ids_in_opposite_orders(dispatch):
 
 # --- The docs
 
-# Each error that docs/dedup.md lists, and where it is tested.
-SHOWN_BY = {
-    "A deadlock": [test_passing_trouble_inside_is_not_run_again],
-    "A serialization failure": [test_passing_trouble_inside_is_not_run_again],
-    "A locked file": [test_the_wait_for_the_file_is_bounded],
-    "A lock wait": [test_the_wait_for_a_rival_is_bounded],
-    "The id of another task": [test_the_id_of_another_task],
-    "A lost connection": [test_a_lost_connection_is_raised],
-    "An id sequence left behind by a restore": [
-        test_a_sequence_that_a_restore_left_behind
-    ],
+# Maps each error listed in docs/dedup.md to the tests that cover it.
+TESTS_BY_DOCUMENTED_ERROR = {
+    "A deadlock": [test_transient_error_inside_transaction_is_not_retried],
+    "A serialization failure": [test_transient_error_inside_transaction_is_not_retried],
+    "A locked file": [test_sqlite_file_lock_wait_is_bounded],
+    "A lock wait": [test_lock_wait_is_bounded],
+    "The id of another task": [test_dedup_id_of_other_task_raises_conflict],
+    "A lost connection": [test_lost_connection_is_not_retried],
+    "An id sequence left behind by a restore": [test_stale_id_sequence_after_restore],
 }
 
 
-def test_each_trouble_of_the_docs_has_its_tests():
-    assert re.findall(r"^- \*\*(.+?)\*\*", documents.DEDUP, re.M) == list(SHOWN_BY)
+def test_each_documented_error_has_tests():
+    assert re.findall(r"^- \*\*(.+?)\*\*", documents.DEDUP, re.M) == list(
+        TESTS_BY_DOCUMENTED_ERROR
+    )
 
 
-# --- What it costs
+# --- Query counts and session settings
 
 
-@on_servers
-def test_statements_of_the_common_cases():
-    """A new id and a duplicate are two statements each; inside, a savepoint around the insert."""
+@requires_row_locks
+def test_query_counts_of_common_cases():
+    """A new id and a duplicate take two statements each, plus a savepoint in a transaction."""
 
     def sent(function):
         with statements() as seen:
@@ -472,33 +481,38 @@ def test_statements_of_the_common_cases():
         return [sql.split()[0] for sql in seen]
 
     connection.ensure_connection()
-    assert sent(one) == ["SELECT", "INSERT"]
-    assert sent(one) == ["SELECT", "UPDATE"]
+    assert sent(dispatch_single) == ["SELECT", "INSERT"]
+    assert sent(dispatch_single) == ["SELECT", "UPDATE"]
     with transaction.atomic():
         # PostgreSQL's lock timeout is set before the insert, and restored after it.
         insert = (
             ["SELECT", "INSERT", "SELECT"] if DATABASE == "postgres" else ["INSERT"]
         )
-        assert sent(lambda: one("j")) == ["SELECT", "SAVEPOINT", *insert, "RELEASE"]
+        assert sent(lambda: dispatch_single("j")) == [
+            "SELECT",
+            "SAVEPOINT",
+            *insert,
+            "RELEASE",
+        ]
         Job.objects.filter(dedup_id="k").update(
             status="succeeded", finished_at="2026-01-01T00:00Z", dedup_hold="removed"
         )
-        # The holder, and whether what was read is the newest.
-        assert len(sent(one)) == 2
+        # One query reads the holder, and another checks that the row read is current.
+        assert len(sent(dispatch_single)) == 2
 
 
-@on_postgres
-@both_ways
+@postgres_only
+@single_and_batch
 @pytest.mark.parametrize("usual", ["0", "7s", "1234ms"])
-def test_the_callers_lock_timeout_is_put_back(dispatch, usual):
-    """Whether the dispatch adds, finds a holder, or fails."""
+def test_caller_lock_timeout_is_restored(dispatch, usual):
+    """The timeout is restored whether the dispatch adds a job, finds a holder or fails."""
 
     def shown():
         with connection.cursor() as cursor:
             cursor.execute("SHOW lock_timeout")
             return cursor.fetchone()[0]
 
-    one("held")
+    dispatch_single("held")
     with transaction.atomic():
         with connection.cursor() as cursor:
             cursor.execute(f"SET LOCAL lock_timeout = '{usual}'")
@@ -508,7 +522,7 @@ def test_the_callers_lock_timeout_is_put_back(dispatch, usual):
         assert shown() == usual
         with pytest.raises(DedupConflict):
             dispatch("held", task=record_run)
-        with looking_past_the_holder():
+        with miss_first_lookup():
             dispatch()
         assert shown() == usual
     assert shown() == "0"
@@ -517,24 +531,24 @@ def test_the_callers_lock_timeout_is_put_back(dispatch, usual):
     assert shown() == "0"
 
 
-@on_postgres
-def test_a_shorter_lock_timeout_of_the_project_stays():
-    """It is the project's own wish; the dispatch only bounds what would last longer."""
+@postgres_only
+def test_shorter_project_lock_timeout_is_respected():
+    """A dispatch only shortens the lock timeout, and never lengthens the project's."""
     with caller() as rival, caller(lock_timeout="'100ms'") as other:
         rival.begin()
-        rival.do(one)
+        rival.do(dispatch_single)
         other.begin()
         with pytest.raises(DispatchConflict):
-            other.do(one)
+            other.do(dispatch_single)
 
 
-@on_postgres
+@postgres_only
 @pytest.mark.parametrize(
     "options", [{}, {"prepare_threshold": 1}, {"prepare_threshold": 0}]
 )
-@both_ways
-def test_parameters_bound_by_the_server(dispatch, options):
-    """With OPTIONS["server_side_binding"], also of statements that the server keeps."""
+@single_and_batch
+def test_server_side_binding(dispatch, options):
+    """Dedup works with OPTIONS["server_side_binding"], including prepared statements."""
     with connected_with(server_side_binding=True, **options):
         assert dispatch().added
         assert not dispatch().added
@@ -542,7 +556,7 @@ def test_parameters_bound_by_the_server(dispatch, options):
         with transaction.atomic():
             assert dispatch("j").added
             assert dispatch(Dedup("j", replace=True)).outcome == "replaced"
-            with looking_past_the_holder():
+            with miss_first_lookup():
                 assert not dispatch("j").added
         Job.objects.filter(dedup_id="k").cancel()
         assert dispatch().added

@@ -1,4 +1,4 @@
-"""Calls on a running job take effect in order, inside a transaction as outside."""
+"""Tests that operations on a running job apply in order, in or outside a transaction."""
 
 import contextlib
 from functools import partial
@@ -20,12 +20,12 @@ from tests.tasks import add
 pytestmark = pytest.mark.django_db(transaction=True)
 
 RERUN = Dedup("k", rerun=True, replace=True)
-inside_or_not = pytest.mark.parametrize(
+with_and_without_transaction = pytest.mark.parametrize(
     "block", [contextlib.nullcontext, transaction.atomic], ids=["outside", "inside"]
 )
 
 
-def running(dedup="k", **options):
+def create_running_job(dedup="k", **options):
     """Return a running job and its claim."""
     job = add.using(dedup=dedup, **options).dispatch(1, 2).job
     [run] = claim()
@@ -37,62 +37,62 @@ def rerun():
 
 
 def rerun_in_a_batch():
-    [done] = Job.objects.dispatch_many([add.using(dedup=RERUN).spec(3, 4)])
-    assert done.outcome == "rerun"
+    [result] = Job.objects.dispatch_many([add.using(dedup=RERUN).spec(3, 4)])
+    assert result.outcome == "rerun"
 
 
 def supersede():
     return add.using(concurrency=Concurrency("c", supersedes=True)).dispatch(0, 0).job
 
 
-def after_success(run):
+def succeed_and_get_state(run):
     Job.objects.settle([(run, Succeeded("3"))])
     return row(run)["status"], row(run)["args"]
 
 
-@inside_or_not
+@with_and_without_transaction
 @pytest.mark.parametrize("later", [rerun, rerun_in_a_batch])
-def test_a_rerun_after_a_cancel_runs(block, later):
-    job, run = running()
+def test_rerun_after_cancel_runs(block, later):
+    job, run = create_running_job()
     with block():
         assert job.cancel()
         later()
-    assert after_success(run) == ("pending", [3, 4])
+    assert succeed_and_get_state(run) == ("pending", [3, 4])
 
 
-@inside_or_not
-def test_a_cancel_after_a_rerun_withdraws_it(block):
-    job, run = running()
+@with_and_without_transaction
+def test_cancel_after_rerun_withdraws_rerun(block):
+    job, run = create_running_job()
     with block():
         job.cancel()
         rerun()
         job.cancel()
-    assert after_success(run) == ("succeeded", [1, 2])
+    assert succeed_and_get_state(run) == ("succeeded", [1, 2])
 
 
-@inside_or_not
-def test_a_rerun_after_a_superseding_dispatch_runs(block):
-    _, run = running(concurrency="c")
+@with_and_without_transaction
+def test_rerun_after_superseding_dispatch_runs(block):
+    _, run = create_running_job(concurrency="c")
     with block():
         supersede()
         rerun()
-    assert after_success(run) == ("pending", [3, 4])
+    assert succeed_and_get_state(run) == ("pending", [3, 4])
     assert row(run)["superseded_by"] is None
 
 
-@inside_or_not
-def test_a_release_after_a_cancel_ends_the_job(block):
-    job, _ = running()
+@with_and_without_transaction
+def test_force_release_after_cancel_cancels_job(block):
+    job, _ = create_running_job()
     with block():
         job.cancel()
-        done = Job.objects.all().force_release()
-        assert (done.cancelled, done.released) == ({job.pk}, set())
+        result = Job.objects.all().force_release()
+        assert (result.cancelled, result.released) == ({job.pk}, set())
         assert row(job)["status"] == "cancelled"
 
 
-@inside_or_not
-def test_a_retry_after_a_cancel_and_a_release_stays_pending(block):
-    job, _ = running()
+@with_and_without_transaction
+def test_retry_after_cancel_and_release_stays_pending(block):
+    job, _ = create_running_job()
     with block():
         job.cancel()
         Job.objects.all().force_release()
@@ -100,8 +100,8 @@ def test_a_retry_after_a_cancel_and_a_release_stays_pending(block):
     assert (row(job)["status"], row(job)["round"]) == ("pending", 2)
 
 
-@inside_or_not
-def test_a_retry_after_a_superseding_dispatch_stays_pending(block):
+@with_and_without_transaction
+def test_retry_after_superseding_dispatch_stays_pending(block):
     job = add.using(concurrency="c").dispatch(1, 2).job
     with block():
         supersede()
@@ -109,14 +109,14 @@ def test_a_retry_after_a_superseding_dispatch_stays_pending(block):
     assert row(job)["status"] == "pending"
 
 
-@inside_or_not
+@with_and_without_transaction
 @pytest.mark.parametrize(
     ("later", "outcome"), [(500, "skipped"), (700, "added")], ids=["within", "after"]
 )
-def test_an_extended_window_counts_from_the_call(block, later, outcome):
+def test_extended_window_starts_at_call_not_commit(block, later, outcome):
     window = Dedup("k", ttl=600, extend=True)
     with moving_clock() as clock:
-        running(window)
+        create_running_job(window)
         with block():
             clock.move(400)
             assert add.using(dedup=window).dispatch(1, 2).outcome == "extended"
@@ -124,13 +124,13 @@ def test_an_extended_window_counts_from_the_call(block, later, outcome):
             assert add.using(dedup="k").dispatch(1, 2).outcome == outcome
 
 
-@inside_or_not
-def test_a_retry_does_not_take_the_id_of_an_extended_window(block):
+@with_and_without_transaction
+def test_retry_does_not_take_id_of_extended_window(block):
     window = Dedup("k", ttl=600, extend=True)
     former = add.using(dedup="k").dispatch(1, 2).job
     former.cancel()
     with moving_clock() as clock:
-        holder, _ = running(window)
+        holder, _ = create_running_job(window)
         with block():
             clock.move(400)
             add.using(dedup=window).dispatch(1, 2)
@@ -139,11 +139,11 @@ def test_a_retry_does_not_take_the_id_of_an_extended_window(block):
 
 
 @pytest.mark.parametrize("later", ["dispatch", "force_release", "change"])
-def test_a_job_that_is_pending_again_is_cancelled_before_a_later_call(later):
-    job, run = running()
+def test_requeued_job_is_cancelled_before_later_operation(later):
+    job, run = create_running_job()
     with transaction.atomic():
         job.cancel()
-        Job.objects.release(run.token)  # as its worker may do at any time
+        Job.objects.release(run.token)  # its worker may do this at any time
         if later == "dispatch":
             assert add.using(dedup=Dedup("k", replace=True)).dispatch(3, 4).added
         elif later == "change":
@@ -153,8 +153,8 @@ def test_a_job_that_is_pending_again_is_cancelled_before_a_later_call(later):
         assert row(job)["status"] == "cancelled"
 
 
-def test_a_rollback_to_a_savepoint_defers_the_cancel_again():
-    job, _ = running()
+def test_savepoint_rollback_defers_cancel_again():
+    job, _ = create_running_job()
     with transaction.atomic():
         job.cancel()
         with transaction.atomic():
@@ -164,8 +164,8 @@ def test_a_rollback_to_a_savepoint_defers_the_cancel_again():
     assert not row(job)["rerun"]
 
 
-def test_a_cancel_that_was_rolled_back_is_not_applied():
-    job, _ = running()
+def test_rolled_back_cancel_is_not_applied():
+    job, _ = create_running_job()
     with transaction.atomic():
         with transaction.atomic():
             job.cancel()
@@ -174,44 +174,46 @@ def test_a_cancel_that_was_rolled_back_is_not_applied():
     assert row(job)["status"] == "pending"
 
 
-def test_a_callback_of_the_project_does_not_overtake_the_cancel():
-    job, run = running()
+def test_user_on_commit_callback_does_not_overtake_cancel():
+    job, run = create_running_job()
     with transaction.atomic():
         transaction.on_commit(rerun)
         job.cancel()
-    assert after_success(run) == ("pending", [3, 4])
+    assert succeed_and_get_state(run) == ("pending", [3, 4])
 
 
-def test_a_callback_of_the_project_that_raises_does_not_drop_the_cancel():
-    job, _ = running()
+def test_failing_on_commit_callback_does_not_drop_cancel():
+    job, _ = create_running_job()
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         transaction.on_commit(lambda: 1 / 0)
         job.cancel()
     assert row(job)["cancel_requested_at"] is not None
 
 
-def test_the_event_names_the_origin_of_the_call():
-    job, _ = running()
+def test_deferred_event_records_original_actor():
+    job, _ = create_running_job()
     with transaction.atomic(), dispatched_by("ann"):
         job.cancel()
     assert events.read(row(job)["events"])[-1]["by"] == "ann"
 
 
 @pytest.mark.django_db
-def test_a_test_case_captures_the_writes_in_order(django_capture_on_commit_callbacks):
-    job, run = running()
+def test_captured_on_commit_callbacks_write_in_order(
+    django_capture_on_commit_callbacks,
+):
+    job, run = create_running_job()
     transaction.on_commit(pytest.fail)
     with django_capture_on_commit_callbacks(execute=True):
         job.cancel()
         rerun()
-    assert after_success(run) == ("pending", [3, 4])
+    assert succeed_and_get_state(run) == ("pending", [3, 4])
 
 
-def test_a_request_that_fails_outside_a_transaction_is_not_reported_as_made(
+def test_failed_cancel_request_is_not_reported_as_requested(
     monkeypatch,
 ):
     monkeypatch.setattr("django_leasequeue.jobs.cancel.RERUN_FOR", 0.0)
-    job, _ = running()
+    job, _ = create_running_job()
     with (
         failing(OperationalError("lost"), match="COALESCE"),
         pytest.raises(OperationalError),
@@ -219,13 +221,13 @@ def test_a_request_that_fails_outside_a_transaction_is_not_reported_as_made(
         job.cancel()
     if connection.features.has_select_for_update:
         with failing(lock_wait, match="COALESCE", times=99):
-            done = Job.objects.all().cancel()
-        assert (done.requested, done.busy) == (set(), {job.pk})
+            result = Job.objects.all().cancel()
+        assert (result.requested, result.busy) == (set(), {job.pk})
 
 
-def test_errors_after_the_commit_are_logged_and_spare_other_callbacks(caplog):
-    """Django 5.2 needs each robust callback's `__qualname__` for this."""
-    job, _ = running()
+def test_on_commit_errors_are_logged_and_other_callbacks_run(caplog):
+    """Django 5.2 needs a robust callback's `__qualname__` to log its error."""
+    job, _ = create_running_job()
     called = []
     with failing(OperationalError("lost"), match="COALESCE"), transaction.atomic():
         job.cancel()
@@ -238,7 +240,7 @@ def test_errors_after_the_commit_are_logged_and_spare_other_callbacks(caplog):
 
 @pytest.mark.parametrize("atomic", [False, True])
 @pytest.mark.parametrize("call", ["cancel", "supersede"])
-def test_a_task_withdraws_the_rerun_of_its_own_job(atomic, call):
+def test_task_withdraws_rerun_of_own_job(atomic, call):
     def work():
         task.using(dedup=Dedup("k", rerun=True)).dispatch()
         if call == "cancel":
@@ -253,7 +255,7 @@ def test_a_task_withdraws_the_rerun_of_its_own_job(atomic, call):
     assert (row(job)["status"], row(job)["round"]) == ("succeeded", 1)
 
 
-def test_run_jobs_leaves_the_earlier_callbacks_of_the_test_alone():
+def test_run_jobs_does_not_run_earlier_on_commit_callbacks():
     def work():
         supersede()
 

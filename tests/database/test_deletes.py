@@ -1,4 +1,4 @@
-"""Pruning where other models, other tables or signals have a say in a job's end."""
+"""Tests for pruning jobs that have foreign keys or delete signal receivers."""
 
 import contextlib
 
@@ -17,28 +17,28 @@ pytestmark = pytest.mark.django_db(transaction=True)
 DAY = 24 * 3600
 
 
-def old(**fields):
+def create_old_job(**fields):
     return JobFactory(succeeded=True, finished_at=DatabaseNow(-2 * DAY), **fields)
 
 
 @contextlib.contextmanager
-def pointing_model(on_delete, **options):
-    """Yield a model of the app `tests` with a foreign key to Job, while the block lasts."""
+def model_with_job_fk(on_delete, **options):
+    """Yield a temporary model in the `tests` app with a foreign key to Job."""
     meta = type("Meta", (), {"app_label": "tests"})
     key = models.ForeignKey(
         Job, on_delete, related_name="receipts", db_index=True, **options
     )
-    made = type(
+    model = type(
         "Receipt", (models.Model,), {"__module__": "tests", "Meta": meta, "job": key}
     )
     try:
         with connection.schema_editor() as editor:
-            editor.create_model(made)
+            editor.create_model(model)
         try:
-            yield made
+            yield model
         finally:
             with connection.schema_editor() as editor:
-                editor.delete_model(made)
+                editor.delete_model(model)
     finally:
         del apps.all_models["tests"]["receipt"]
         del Job.receipts
@@ -52,49 +52,49 @@ def settle():
 
 
 @pytest.mark.parametrize("constraint", [True, False])
-def test_rows_that_go_along(constraint):
-    """on_delete is Django's, with or without a constraint in the database."""
-    with pointing_model(models.CASCADE, db_constraint=constraint) as receipts:
-        jobs = [old() for _ in range(3)]
+def test_prune_cascades_to_related_rows(constraint):
+    """Django's on_delete applies, with or without a database constraint."""
+    with model_with_job_fk(models.CASCADE, db_constraint=constraint) as receipts:
+        jobs = [create_old_job() for _ in range(3)]
         young = JobFactory(succeeded=True)
         for job in (*jobs, *jobs, young):
             receipts.objects.create(job=job)
         assert Job.objects.prune() == {"succeeded": 3}
         assert set(table()) == {young.pk}
-        assert [one.job_id for one in receipts.objects.all()] == [young.pk]
+        assert [receipt.job_id for receipt in receipts.objects.all()] == [young.pk]
 
 
-def test_rows_that_stay_without_their_job():
-    with pointing_model(models.SET_NULL, null=True) as receipts:
-        receipts.objects.create(job=old())
+def test_prune_applies_set_null():
+    with model_with_job_fk(models.SET_NULL, null=True) as receipts:
+        receipts.objects.create(job=create_old_job())
         assert Job.objects.prune() == {"succeeded": 1}
-        assert [one.job_id for one in receipts.objects.all()] == [None]
+        assert [receipt.job_id for receipt in receipts.objects.all()] == [None]
 
 
 @pytest.mark.parametrize("on_delete", [models.PROTECT, models.RESTRICT])
-def test_jobs_that_are_protected_stay_and_the_others_go(on_delete):
-    with pointing_model(on_delete) as receipts:
-        jobs = [old() for _ in range(9)]
+def test_prune_skips_protected_jobs(on_delete):
+    with model_with_job_fk(on_delete) as receipts:
+        jobs = [create_old_job() for _ in range(9)]
         receipts.objects.create(job=jobs[4])
         assert Job.objects.prune() == {"succeeded": 8}
         assert set(table()) == {jobs[4].pk}
         receipts.objects.all().delete()
 
 
-def test_jobs_that_the_database_alone_protects():
-    """DO_NOTHING with a constraint: an error of the database for that row."""
-    with pointing_model(models.DO_NOTHING) as receipts:
-        jobs = [old() for _ in range(5)]
+def test_prune_skips_jobs_protected_by_database_constraint():
+    """With DO_NOTHING and a constraint, deleting that row raises a database error."""
+    with model_with_job_fk(models.DO_NOTHING) as receipts:
+        jobs = [create_old_job() for _ in range(5)]
         receipts.objects.create(job=jobs[0])
         assert Job.objects.prune() == {"succeeded": 4}
         assert set(table()) == {jobs[0].pk}
         receipts.objects.all().delete()
 
 
-def test_with_other_models_no_outcome_removes_at_once(settings):
-    """What they say to that is not the affair of a worker that stores outcomes."""
+def test_settle_does_not_delete_job_if_related_models_exist(settings):
+    """A worker that stores outcomes leaves on_delete handling to prune()."""
     settings.LEASEQUEUE = {"RETENTION": 0}
-    with pointing_model(models.PROTECT) as receipts:
+    with model_with_job_fk(models.PROTECT) as receipts:
         job = JobFactory()
         receipts.objects.create(job=job)
         assert settle() == "written"
@@ -106,27 +106,27 @@ def test_with_other_models_no_outcome_removes_at_once(settings):
 @pytest.mark.parametrize("signal", [pre_delete, post_delete])
 def test_signals_are_sent_by_prune_and_not_by_settle(settings, signal):
     settings.LEASEQUEUE = {"RETENTION": 0}
-    told = []
+    deleted_tasks = []
 
     def listener(instance, **kwargs):
-        told.append(instance.task)
+        deleted_tasks.append(instance.task)
 
     JobFactory()
     signal.connect(listener, sender=Job)
     try:
         assert settle() == "written"
-        assert told == []
+        assert deleted_tasks == []
         assert Job.objects.prune() == {"succeeded": 1}
     finally:
         signal.disconnect(listener, sender=Job)
-    assert told == ["tests.tasks.add"]
+    assert deleted_tasks == ["tests.tasks.add"]
 
 
-def test_a_listener_that_fails_undoes_its_step_and_ends_the_prune():
+def test_receiver_error_rolls_back_batch_and_aborts_prune():
     def listener(**kwargs):
         raise LookupError("as the test asked")
 
-    old()
+    create_old_job()
     post_delete.connect(listener, sender=Job)
     try:
         with pytest.raises(LookupError):
@@ -136,8 +136,8 @@ def test_a_listener_that_fails_undoes_its_step_and_ends_the_prune():
     assert len(table()) == 1
 
 
-def test_a_key_that_django_knows_nothing_of_keeps_the_row(settings):
-    """The outcome is stored all the same, and prune passes the row over."""
+def test_foreign_key_unknown_to_django_keeps_row(settings):
+    """The outcome is still stored, and prune() skips the row."""
     settings.LEASEQUEUE = {"RETENTION": 0}
     job = JobFactory()
     with connection.cursor() as cursor:
@@ -153,7 +153,7 @@ def test_a_key_that_django_knows_nothing_of_keeps_the_row(settings):
             cursor.execute("INSERT INTO foreign_rows VALUES (%s)", [job.pk])
             assert settle() == "written"
             assert row(job)["status"] == "succeeded"
-            other = old()
+            other = create_old_job()
             assert Job.objects.prune() == {"succeeded": 1}
             assert set(table()) == {job.pk} != {other.pk}
         finally:

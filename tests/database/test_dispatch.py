@@ -1,4 +1,4 @@
-"""Dispatch: what is stored, in whose transaction, on which database, and by which method."""
+"""Tests for what a dispatch stores and for the methods that dispatch jobs."""
 
 import asyncio
 import datetime as dt
@@ -38,11 +38,11 @@ def database_now():
     return job.now
 
 
-# --- What is stored
+# --- Stored columns
 
 
-def test_a_new_job():
-    """A pending row with the arguments, due now by the database's clock, never claimed."""
+def test_new_job_columns():
+    """A new job is pending, unclaimed, and due now by the database's clock."""
     job, outcome = dispatch()
     assert outcome is DispatchOutcome.ADDED
     stored = row(job)
@@ -75,24 +75,24 @@ def test_a_new_job():
             assert value == expected.get(name), name
 
 
-def test_the_job_that_is_returned():
-    """It reads like the row, times included, and can be saved in no half-known form."""
+def test_returned_job_matches_row():
+    """The returned job has every column's value, including database-generated times."""
     job = dispatch(delay=60, dedup=Dedup("k", ttl=60)).job
     for name, value in row(job).items():
         assert getattr(job, name) == value, name
 
 
-def test_the_answer_is_a_pair():
-    """Like get_or_create: unpacked, or asked by name."""
-    answer = dispatch(dedup="k")
-    job, outcome = answer
-    assert (answer.job, answer.outcome) == (job, outcome)
-    assert answer.added
+def test_result_is_job_and_outcome_pair():
+    """The result can be unpacked, like that of get_or_create(), or accessed by name."""
+    result = dispatch(dedup="k")
+    job, outcome = result
+    assert (result.job, result.outcome) == (job, outcome)
+    assert result.added
     assert not dispatch(dedup="k").added
 
 
 def test_options():
-    """Each goes into its column."""
+    """Each option is stored in its column."""
     job = dispatch(
         queue="mail",
         priority=-7,
@@ -108,7 +108,7 @@ def test_options():
 
 @pytest.mark.parametrize("delay", [3600, 3600.5, dt.timedelta(hours=1), 0])
 def test_delay(delay):
-    """It counts from now by the database's clock, whatever this machine's says."""
+    """A delay is relative to the database's clock, not this machine's."""
     stored = row(dispatch(delay=delay).job)
     expected = delay if isinstance(delay, dt.timedelta) else dt.timedelta(seconds=delay)
     assert stored["run_at"] - stored["created_at"] == expected
@@ -116,7 +116,7 @@ def test_delay(delay):
 
 
 def test_run_at():
-    """An instant is stored as it is, to the microsecond, and read back in UTC."""
+    """run_at is stored to the microsecond and read back in UTC."""
     zone = dt.timezone(dt.timedelta(hours=5, minutes=45))
     at = dt.datetime(2031, 3, 30, 2, 30, 0, 123456, tzinfo=zone)
     stored = row(dispatch(run_at=at).job)
@@ -125,15 +125,15 @@ def test_run_at():
 
 
 def test_run_at_without_use_tz(settings):
-    """Where USE_TZ is off a naive time is in TIME_ZONE."""
+    """With USE_TZ off, a naive datetime is interpreted in TIME_ZONE."""
     settings.USE_TZ = False
     zone = timezone.get_default_timezone()
     job = dispatch(run_at=dt.datetime(2031, 7, 1, 12)).job  # noqa: DTZ001
     assert row(job)["run_at"] == dt.datetime(2031, 7, 1, 12, tzinfo=zone)
 
 
-def test_delay_decides_when_it_is_claimed():
-    """A delayed job waits, one whose time is long past does not."""
+def test_only_due_job_is_claimed():
+    """A delayed job isn't claimed, but a job whose run_at is long past is."""
     dispatch(delay=60)
     long_ago = dt.datetime(1971, 1, 1, tzinfo=dt.UTC)
     due = dispatch(run_at=long_ago).job
@@ -144,10 +144,10 @@ def test_delay_decides_when_it_is_claimed():
 
 
 def take(value=None, **named):
-    """Takes anything."""
+    """Accept any arguments."""
 
 
-# Those of arguments alone: tests/unit/test_job_spec.py has them refused in meta.
+# These are valid only in arguments. tests/unit/test_job_spec.py checks that meta rejects them.
 BEYOND_64_BITS = [2**64, 10**40]
 VALUES = [
     *BEYOND_64_BITS,
@@ -170,8 +170,8 @@ VALUES = [
 
 
 @pytest.mark.parametrize("value", VALUES, ids=repr)
-def test_115_one_form_everywhere(value):
-    """The job returned, the row, and what the worker gets are the same value and type."""
+def test_argument_round_trips_unchanged(value):
+    """The returned job, the row and the worker all see the same value and type."""
     meta = None if value in BEYOND_64_BITS else {"x": value}
     with temporary_task(take, name="taker") as taker:
         job = Job.objects.dispatch(taker, [value], {"x": value}, meta=meta).job
@@ -183,14 +183,14 @@ def test_115_one_form_everywhere(value):
         stored["kwargs"]["x"],
     ):
         assert repr(seen) == repr(value)
-    [held] = claim()
-    assert repr(serialization.load(held.args)) == repr([value])
-    assert repr(serialization.load(held.kwargs)) == repr({"x": value})
+    [claimed] = claim()
+    assert repr(serialization.load(claimed.args)) == repr([value])
+    assert repr(serialization.load(claimed.kwargs)) == repr({"x": value})
 
 
 @pytest.mark.parametrize("method", ["dispatch", "many", "task", "using", "async"])
-def test_112_every_method_checks_alike(method):
-    """What one method refuses, all refuse, and nothing is stored."""
+def test_all_dispatch_methods_validate_alike(method):
+    """Every method rejects the same arguments and stores nothing."""
     with temporary_task(take, name="taker") as taker:
         methods = {
             "dispatch": lambda value: Job.objects.dispatch(taker, [value]),
@@ -207,9 +207,9 @@ def test_112_every_method_checks_alike(method):
     assert table() == {}
 
 
-def test_114_no_insert_for_wrong_arguments():
-    """They are refused before the database is asked anything."""
-    with connection.execute_wrapper(_no_statement):
+def test_invalid_arguments_cause_no_query():
+    """Invalid arguments are rejected before any query is sent."""
+    with connection.execute_wrapper(_forbid_queries):
         with pytest.raises(TypeError, match="missing a required argument: 'b'"):
             Job.objects.dispatch(add, [1])
         with pytest.raises(TypeError, match="'b'"):
@@ -218,15 +218,15 @@ def test_114_no_insert_for_wrong_arguments():
             Job.objects.dispatch("tests.tasks.gone")
 
 
-def _no_statement(execute, sql, params, many, context):
+def _forbid_queries(execute, sql, params, many, context):
     raise AssertionError(sql)
 
 
-# --- Doors
+# --- Entry points
 
 
 def run_async(main):
-    """Run a coroutine function in a loop of its own, and close its thread's connections."""
+    """Run a coroutine function in a new event loop, then close its thread's connections."""
 
     async def run():
         try:
@@ -237,14 +237,14 @@ def run_async(main):
     return asyncio.run(run())
 
 
-def test_by_name():
-    """The registered name will do where the function can't be imported."""
+def test_dispatch_by_task_name():
+    """The registered name can be used where the function can't be imported."""
     job = Job.objects.dispatch("tests.tasks.add", [1, 2]).job
     assert row(job)["task"] == "tests.tasks.add"
 
 
-def test_methods_of_the_task():
-    """The task's own verbs take the call's arguments as they are."""
+def test_task_dispatch_methods():
+    """Task.dispatch() takes the task's arguments directly."""
     job = add.dispatch(1, b=2).job
     assert (row(job)["args"], row(job)["kwargs"]) == ([1], {"b": 2})
     later, outcome = add.using(delay=60, dedup="k", queue="mail").dispatch(3, 4)
@@ -257,9 +257,10 @@ def test_methods_of_the_task():
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("method", ["manager", "task", "using", "many"])
 def test_async_methods(method):
-    """Each verb has its async form, which works in a plain event loop.
+    """Each dispatch method has an async variant that works in a plain event loop.
 
-    So does every column of the job, also of those that the database has worked out.
+    Every field of the returned job can be read there, including database-generated
+    ones.
     """
 
     async def dispatched():
@@ -273,43 +274,43 @@ def test_async_methods(method):
         return await Job.objects.adispatch_many([*specs, specs[-1]])
 
     async def main():
-        answers = await dispatched()
+        results = await dispatched()
         fields = [field.attname for field in Job._meta.concrete_fields]
-        return answers, [
-            {name: getattr(one.job, name) for name in fields} for one in answers
+        return results, [
+            {name: getattr(item.job, name) for name in fields} for item in results
         ]
 
-    answers, columns = run_async(main)
-    assert answers[0].added
-    assert columns == [row(one.job) for one in answers]
+    results, columns = run_async(main)
+    assert results[0].added
+    assert columns == [row(item.job) for item in results]
 
 
-def test_what_is_asked_of_a_dispatch_in_place_of_its_job():
-    answer = dispatch()
+def test_job_attribute_on_dispatch_result_gives_hint():
+    result = dispatch()
     with pytest.raises(AttributeError, match=r"no attribute 'pk'\. Use \.job\.pk"):
-        _ = answer.pk
+        _ = result.pk
     with pytest.raises(AttributeError, match=r"no attribute 'nothing'\.$"):
-        _ = answer.nothing
+        _ = result.nothing
 
 
 @pytest.mark.django_db(transaction=True)
-def test_async_dispatches_at_once():
-    """Twenty coroutines that want one id get one job, and know it."""
+def test_concurrent_async_dispatches():
+    """Twenty coroutines with the same dedup id get one job, and only one reports added."""
 
     async def main():
         return await asyncio.gather(
             *(Job.objects.adispatch(add, [1, n], dedup="k") for n in range(20))
         )
 
-    answers = run_async(main)
-    assert len({answer.job.id for answer in answers}) == 1
-    assert sorted(answer.added for answer in answers) == [False] * 19 + [True]
+    results = run_async(main)
+    assert len({result.job.id for result in results}) == 1
+    assert sorted(result.added for result in results) == [False] * 19 + [True]
     assert len(table()) == 1
 
 
 @pytest.mark.django_db(transaction=True)
-def test_cost():
-    """One statement for a plain job, two for one with an id, and none for reading it."""
+def test_query_count():
+    """A plain dispatch is one query, one with a dedup id two, and reading the job none."""
     connection.ensure_connection()
     with statements() as plain:
         job = dispatch().job

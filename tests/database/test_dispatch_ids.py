@@ -1,4 +1,4 @@
-"""Dispatch with a dedup id: who holds it, until when, and what the others are told."""
+"""Tests for which job holds a dedup id, for how long, and what duplicates return."""
 
 import datetime as dt
 
@@ -19,22 +19,22 @@ def dispatch(*args, task=add, **options):
     return Job.objects.dispatch(task, args or (1, 2), **options)
 
 
-def test_033_names_and_ids_are_exact():
-    """Case, accents, composition and blanks at the end make different ids, on every database."""
-    words = ["ab", "Ab", "aB", "cafe", "café", "cafe\u0301", "ab ", " ab", "ß", "ss"]
-    jobs = {word: dispatch(dedup=word).job.id for word in words}
-    assert len(set(jobs.values())) == len(words)
-    for word in words:
-        assert Job.objects.get(dedup_id=word).id == jobs[word]
-        assert dispatch(dedup=word).job.id == jobs[word]
-    # No queue has blanks at an end.
-    for word in [word for word in words if word == word.strip()]:
-        dispatch(queue=word)
-        assert Job.objects.filter(queue=word).count() == 1
+def test_queue_names_and_dedup_ids_match_exactly():
+    """Ids that differ in case, accents, composition or spaces differ on every database."""
+    names = ["ab", "Ab", "aB", "cafe", "café", "cafe\u0301", "ab ", " ab", "ß", "ss"]
+    jobs = {name: dispatch(dedup=name).job.id for name in names}
+    assert len(set(jobs.values())) == len(names)
+    for name in names:
+        assert Job.objects.get(dedup_id=name).id == jobs[name]
+        assert dispatch(dedup=name).job.id == jobs[name]
+    # Queue names can't have leading or trailing spaces.
+    for name in [name for name in names if name == name.strip()]:
+        dispatch(queue=name)
+        assert Job.objects.filter(queue=name).count() == 1
 
 
-def test_longest_names():
-    """As long as is allowed, in characters of four bytes each, and still told apart."""
+def test_maximum_length_names():
+    """Ids of maximum length, in four-byte characters, are still distinguished."""
     longest = "\U0001f4a9" * 509
     first = dispatch(dedup=f"{longest}a", queue="\U0001f4a9" * 100).job
     second = dispatch(dedup=f"{longest}b", queue="\U0001f4a9" * 100).job
@@ -44,8 +44,8 @@ def test_longest_names():
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("state", ["pending", "scheduled", "leased", "expired"])
-def test_016_the_loser_gets_the_winner(state):
-    """No error: the answer is the job that holds the id, unchanged but for its count."""
+def test_duplicate_dispatch_returns_holder(state):
+    """A duplicate returns the holder, which changes only in its suppressed count and time."""
     traits = {} if state == "pending" else {state: True}
     holder = JobFactory(queue="default", dedup_id="k", dedup_hold="finished", **traits)
     before = row(holder)
@@ -64,12 +64,12 @@ ERROR = {"message": "as asked"}
 @pytest.mark.parametrize(
     "outcome", [Succeeded(), Failed(ERROR), Failed(ERROR, counted=False), Cancelled()]
 )
-def test_032_an_ended_job_blocks_no_new_one(outcome):
-    """The row is kept, and the next dispatch takes the id over from it."""
+def test_finished_job_does_not_block_new_dispatch(outcome):
+    """The finished row is kept, and the next dispatch takes over its dedup id."""
     former = dispatch(dedup="k").job
-    [held] = claim()
+    [claimed] = claim()
     assert not dispatch(dedup="k").added
-    Job.objects.settle([(held, outcome)])
+    Job.objects.settle([(claimed, outcome)])
     job, added = dispatch(dedup="k")
     assert added is DispatchOutcome.ADDED
     assert job.id != former.id
@@ -78,33 +78,32 @@ def test_032_an_ended_job_blocks_no_new_one(outcome):
     assert not dispatch(dedup="k").added
 
 
-def test_032_a_job_that_goes_back_to_pending_keeps_its_id():
-    """A retry is no end."""
+def test_job_awaiting_retry_keeps_dedup_id():
     holder = dispatch(dedup="k").job
-    [held] = claim()
-    Job.objects.settle([(held, RetryLater(dt.timedelta(minutes=1), ERROR))])
+    [claimed] = claim()
+    Job.objects.settle([(claimed, RetryLater(dt.timedelta(minutes=1), ERROR))])
     assert dispatch(dedup="k").job.id == holder.id
 
 
-def test_032_unless_a_window_was_asked_for():
-    """With a ttl beside `until`, the id is held until both are over."""
+def test_finished_job_keeps_dedup_id_during_window():
+    """With both ttl and until, the id is held until both have passed."""
     holder = dispatch(dedup=Dedup("k", ttl=3600, until="finished")).job
-    [held] = claim()
-    Job.objects.settle([(held, Succeeded())])
+    [claimed] = claim()
+    Job.objects.settle([(claimed, Succeeded())])
     assert dispatch(dedup="k").job.id == holder.id
     Job.objects.filter(pk=holder.id).update(dedup_until=DatabaseNow(-1))
     assert dispatch(dedup="k").added
 
 
-def test_036_scope_is_the_queue():
-    """One id in two queues: two jobs."""
+def test_dedup_id_is_scoped_to_queue():
+    """The same dedup id in two queues creates two jobs."""
     assert dispatch(dedup="k", queue="a").added
     assert dispatch(dedup="k", queue="b").added
 
 
 @pytest.mark.parametrize("replace", [False, True])
-def test_036_another_task_with_the_same_id(replace):
-    """It is refused, naming both, and never changes what will be run."""
+def test_other_task_with_same_dedup_id_conflicts(replace):
+    """DedupConflict names both tasks, and the existing job is unchanged."""
     holder = dispatch(dedup="k").job
     before = table()
     with pytest.raises(DedupConflict) as caught:
@@ -115,8 +114,8 @@ def test_036_another_task_with_the_same_id(replace):
     assert table() == before
 
 
-def test_036_the_same_task_under_its_former_name():
-    """A renamed task still finds the jobs it had before."""
+def test_renamed_task_matches_holder_by_alias():
+    """A renamed task still finds jobs that were dispatched under its old name."""
     with temporary_task(lambda: None, name="taker", aliases=("former",)) as taker:
         holder = JobFactory(
             queue="default", task="former", dedup_id="k", dedup_hold="finished"

@@ -1,4 +1,4 @@
-"""dispatch_many: ids in order on every database, all or nothing, one job an id."""
+"""Tests for dispatch_many(): result order, atomicity and deduplication."""
 
 import contextlib
 import datetime as dt
@@ -36,89 +36,91 @@ from tests.support.job_rows import (
 )
 from tests.tasks import add, record_effect
 
-MANY = 10_000
+LARGE_BATCH_SIZE = 10_000
 
 
-def many(specs, using="default"):
+def dispatch_many(specs, using="default"):
     return Job.objects.using(using).dispatch_many(specs)
 
 
 @pytest.fixture
 def small_chunks(monkeypatch):
-    """Ten rows to a statement, so that a few dozen jobs need several."""
+    """Limit each INSERT to ten rows, so that a few dozen jobs need several."""
     monkeypatch.setattr(insert, "ROWS", 10)
 
 
-def in_order(answers):
-    """Whether each answer's job is the row of its own spec, add(number, 0)."""
+def results_match_specs(results):
+    """Return whether the nth result's job is the row stored for add(n, 0)."""
     stored = dict(Job.objects.values_list("id", "args"))
-    return [stored[answer.job.id] for answer in answers] == [
-        [number, 0] for number in range(len(answers))
+    return [stored[result.job.id] for result in results] == [
+        [number, 0] for number in range(len(results))
     ]
 
 
-# --- Many rows
+# --- Large batches
 
 
-def test_109_ten_thousand():
-    """One answer a spec, in order, each with the id of its own row; ids ascend."""
+def test_ten_thousand_jobs():
+    """Each spec gets a result with its own row's id, in order, and the ids ascend."""
     with statements() as seen:
-        answers = many(add.spec(number, 0) for number in range(MANY))
-    # Small enough for every server, and not so small that it takes for ever.
+        results = dispatch_many(
+            add.spec(number, 0) for number in range(LARGE_BATCH_SIZE)
+        )
+    # Chunks must be small enough for every server, but large enough to be fast.
     assert 10 <= len([sql for sql in seen if sql.startswith("INSERT INTO")]) <= 500
-    assert len(answers) == Job.objects.count() == MANY
-    assert all(answer.added for answer in answers)
-    assert in_order(answers)
-    found = ids(answer.job for answer in answers)
-    assert found == sorted(found)
+    assert len(results) == Job.objects.count() == LARGE_BATCH_SIZE
+    assert all(result.added for result in results)
+    assert results_match_specs(results)
+    job_ids = ids(result.job for result in results)
+    assert job_ids == sorted(job_ids)
 
 
 @pytest.mark.parametrize("step", [3, 10])
-def test_ids_any_distance_apart(step, small_chunks):
-    """Where the server leaves gaps between ids (a cluster's setting), none is guessed."""
+def test_auto_increment_step_greater_than_one(step, small_chunks):
+    """Ids are correct when the server leaves gaps between them, as clusters do."""
     if connection.features.can_return_rows_from_bulk_insert:
         pytest.skip("the insert itself returns the ids")
     with connection.cursor() as cursor:
         cursor.execute(f"SET SESSION auto_increment_increment = {step}")
         try:
-            answers = many(add.spec(number, 0) for number in range(25))
+            results = dispatch_many(add.spec(number, 0) for number in range(25))
         finally:
             cursor.execute("SET SESSION auto_increment_increment = 1")
-    assert in_order(answers)
-    assert answers[1].job.id - answers[0].job.id == step
+    assert results_match_specs(results)
+    assert results[1].job.id - results[0].job.id == step
 
 
 @pytest.mark.django_db(transaction=True)
-def test_109_twenty_megabytes():
-    """A hundred jobs of 200 KB: above what a server takes in one packet."""
+def test_twenty_megabyte_batch():
+    """A hundred jobs of 200 KB exceed what a server accepts in one packet."""
     with temporary_task(lambda text: None, name="taker") as taker:
-        answers = many(
+        results = dispatch_many(
             taker.spec(f"{number:03}" + "x" * 200_000) for number in range(100)
         )
     stored = dict(Job.objects.values_list("id", "args"))
-    for number, answer in enumerate(answers):
-        [text] = stored[answer.job.id]
+    for number, result in enumerate(results):
+        [text] = stored[result.job.id]
         assert text[:3] == f"{number:03}"
         assert len(text) == 200_003
 
 
-def test_109_large_metas():
-    """What is not arguments counts as well."""
+def test_large_meta_splits_inserts():
+    """The size of meta counts towards the size of a statement, like that of arguments."""
     specs = [add.using(meta={"x": "y" * 900_000}).spec(1, 2) for _ in range(20)]
     with statements() as seen:
-        many(specs)
+        dispatch_many(specs)
     inserts = [sql for sql in seen if sql.startswith("INSERT INTO")]
     assert len(inserts) >= 5
 
 
-def test_nothing():
-    """No specs: no statement, no answers."""
+def test_empty_batch():
+    """An empty batch sends no query and returns an empty list."""
     with statements() as seen:
-        assert many([]) == many(iter(())) == []
+        assert dispatch_many([]) == dispatch_many(iter(())) == []
     assert seen == []
 
 
-def test_111_the_same_as_one_by_one(settings):
+def test_columns_match_single_dispatch(settings):
     """Every column is what a single dispatch would have stored."""
     settings.LEASEQUEUE = {"QUEUES": {"mail": {"MAX_ATTEMPTS": 7}}}
     at = dt.datetime(2031, 1, 2, 3, 4, 5, 678, tzinfo=dt.UTC)
@@ -144,7 +146,7 @@ def test_111_the_same_as_one_by_one(settings):
             full.using(dedup=Dedup("k", ttl=60, until="removed"), delay=60).spec(2),
             JobSpec("full", [3], dedup="j", queue="slow"),
         ]
-        bulk = [row(answer.job) for answer in many(specs)]
+        bulk = [row(result.job) for result in dispatch_many(specs)]
         Job.objects.all().delete()
         singles = []
         for spec in specs:
@@ -153,13 +155,13 @@ def test_111_the_same_as_one_by_one(settings):
                 for name in JobSpec._fields
                 if name not in ("task", "args", "kwargs")
             }
-            answer = Job.objects.dispatch(spec.task, spec.args, spec.kwargs, **options)
-            singles.append(row(answer.job))
+            result = Job.objects.dispatch(spec.task, spec.args, spec.kwargs, **options)
+            singles.append(row(result.job))
     for left, right in zip(bulk, singles, strict=True):
-        # last_token holds the mark by which MySQL's rows are read back.
+        # last_token holds the marker by which inserted rows are read back on MySQL.
         for name in ("id", "nonce", "last_token"):
             left.pop(name), right.pop(name)
-        # Times from now on are compared by their distance from the row's own start.
+        # Relative times are compared as offsets from the row's created_at.
         for values in (left, right):
             start = values.pop("created_at")
             for name in ("run_at", "dedup_until"):
@@ -168,18 +170,18 @@ def test_111_the_same_as_one_by_one(settings):
         assert left == right
 
 
-def test_the_jobs_that_are_returned():
-    """They read like their rows, times included."""
+def test_returned_jobs_match_rows():
+    """The returned jobs have their rows' values, including database-generated times."""
     specs = [
         add.using(dedup=Dedup(f"k{n}", ttl=60), delay=n).spec(n, 0) for n in (2, 1, 3)
     ]
-    for answer in many([*specs, specs[0]]):
-        for name, value in row(answer.job).items():
+    for result in dispatch_many([*specs, specs[0]]):
+        for name, value in row(result.job).items():
             if name != "last_token":
-                assert getattr(answer.job, name) == value, name
+                assert getattr(result.job, name) == value, name
 
 
-# --- Specs that differ only in their arguments
+# --- Series: specs that differ only in their arguments
 
 
 @pytest.mark.parametrize(
@@ -191,12 +193,12 @@ def test_the_jobs_that_are_returned():
         {"queue": "limited"},
     ],
 )
-def test_a_series_is_stored_as_one_by_one(options, settings):
-    """The jobs read like their rows, and each has its own arguments, meta and errors."""
+def test_series_is_stored_like_single_dispatches(options, settings):
+    """The returned jobs match their rows and share no mutable values."""
     settings.LEASEQUEUE = {"QUEUES": {"limited": {"RATE": {"limit": 5, "per": 1}}}}
     bound = add.using(**options)
     specs = [bound.spec(1, b=2), bound.spec([3], 4), bound.spec(a=5, b=6)]
-    jobs = [answer.job for answer in many(specs)]
+    jobs = [result.job for result in dispatch_many(specs)]
     for spec, job in zip(specs, jobs, strict=True):
         stored, single = row(job), row(bound.dispatch(*spec.args, **spec.kwargs).job)
         assert {name: getattr(job, name) for name in stored} == stored
@@ -210,47 +212,47 @@ def test_a_series_is_stored_as_one_by_one(options, settings):
 
 
 @pytest.mark.parametrize("option", ["expires", "after_group", "after"])
-def test_a_series_gets_its_rows_in_other_tables(option):
+def test_series_creates_related_rows(option):
     value, model = {
         "expires": (60, Expiry),
         "after_group": ("g", GroupWait),
         "after": (JobFactory(group="g"), Dependency),
     }[option]
     bound = add.using(**{option: value})
-    many([bound.spec(1, 2), bound.spec(3, 4)])
+    dispatch_many([bound.spec(1, 2), bound.spec(3, 4)])
     assert model.objects.count() == 2
 
 
 @pytest.mark.parametrize("length", [996, 997])
-def test_every_text_of_a_long_series_arrives(length):
-    """MySQL takes arguments of up to 1,000 characters of JSON in another form."""
+def test_long_series_stores_arguments_intact(length):
+    """On MySQL, arguments of up to 1,000 characters of JSON are sent through JSON_TABLE."""
     texts = ['"', "\\", "\n", "%s", "ä\U0001f600", "'; --", None, 1e22, 2**70]
     texts = [*texts, "x" * length] * 10
     bound = add.using(group="ä", delay=1)
     with statements() as seen:
-        answers = many(bound.spec(text, b=n) for n, text in enumerate(texts))
+        results = dispatch_many(bound.spec(text, b=n) for n, text in enumerate(texts))
     assert list(Job.objects.order_by("id").values_list("id", "args", "kwargs")) == [
-        (answers[n].job.id, [text], {"b": n}) for n, text in enumerate(texts)
+        (results[n].job.id, [text], {"b": n}) for n, text in enumerate(texts)
     ]
     is_mysql = connection.display_name == "MySQL"
     assert any("JSON_TABLE" in sql for sql in seen) == (is_mysql and length == 996)
 
 
 @pytest.mark.skipif(connection.vendor != "mysql", reason="InnoDB's lock")
-def test_no_insert_from_a_select_where_it_would_block_other_inserts():
+def test_no_json_table_if_autoinc_lock_would_block_inserts():
     def in_mode_1(execute, sql, *rest):
         return execute(sql.replace("@@innodb_autoinc_lock_mode", "1"), *rest)
 
     with connection.execute_wrapper(in_mode_1), statements() as seen:
-        many(add.spec(number, 0) for number in range(100))
+        dispatch_many(add.spec(number, 0) for number in range(100))
     assert not any("JSON_TABLE" in sql for sql in seen)
 
 
 @pytest.mark.skipif(connection.vendor != "mysql", reason="MySQL's binary log")
 @pytest.mark.django_db(transaction=True)
-def test_no_insert_from_a_select_where_a_replica_could_give_other_ids():
+def test_no_json_table_if_replica_could_assign_other_ids():
     with isolation("repeatable read"), transaction.atomic(), statements() as seen:
-        many(add.spec(number, 0) for number in range(100))
+        dispatch_many(add.spec(number, 0) for number in range(100))
     assert not any("JSON_TABLE" in sql for sql in seen)
 
 
@@ -258,12 +260,12 @@ def long_series():
     return [add.spec(number, 0) for number in range(100)]
 
 
-def refuse(*args, **kwargs):
+def raise_error(*args, **kwargs):
     raise ZeroDivisionError
 
 
 @contextlib.contextmanager
-def told_of_instances(receiver):
+def post_init_receiver(receiver):
     post_init.connect(receiver, sender=Job)
     try:
         yield
@@ -271,48 +273,48 @@ def told_of_instances(receiver):
         post_init.disconnect(receiver, sender=Job)
 
 
-def test_an_error_of_a_receiver_of_instances_stores_nothing():
-    with told_of_instances(refuse), pytest.raises(ZeroDivisionError):
-        many([add.spec(1, 2), add.spec(3, 4)])
+def test_post_init_receiver_error_stores_nothing():
+    with post_init_receiver(raise_error), pytest.raises(ZeroDivisionError):
+        dispatch_many([add.spec(1, 2), add.spec(3, 4)])
     assert not Job.objects.exists()
 
 
-def test_a_receiver_of_instances_sees_their_ids_and_may_query():
+def test_post_init_receiver_sees_ids_and_can_query():
     seen = []
 
     def look(instance, **kwargs):
         seen.append(Job.objects.filter(pk=instance.pk).exists())
 
-    with told_of_instances(look):
-        many(long_series())
+    with post_init_receiver(look):
+        dispatch_many(long_series())
     assert seen == [True] * 100
 
 
 @pytest.mark.django_db(transaction=True)
-def test_an_error_while_the_instances_are_made_stores_nothing(monkeypatch):
-    monkeypatch.setattr(db, "inserted_alike", refuse)
+def test_error_while_building_instances_stores_nothing(monkeypatch):
+    monkeypatch.setattr(db, "inserted_alike", raise_error)
     with pytest.raises(ZeroDivisionError):
-        many(long_series())
+        dispatch_many(long_series())
     assert not Job.objects.exists()
 
 
 @pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL's sequence")
-def test_series_behind_the_sequence_names_the_fix_and_keeps_the_transaction():
+def test_stale_sequence_error_names_fix_and_keeps_transaction():
     kept = JobFactory()
     with connection.cursor() as cursor:
         sequence = "pg_get_serial_sequence('leasequeue_job', 'id')"
         cursor.execute(f"SELECT setval({sequence}, %s, false)", [kept.pk])
     with pytest.raises(IntegrityError) as caught:
-        many(long_series())
+        dispatch_many(long_series())
     assert "sqlsequencereset" in caught.value.__notes__[0]
     assert set(table()) == {kept.pk}
-    assert in_order(many(long_series()))
+    assert results_match_specs(dispatch_many(long_series()))
 
 
-# --- All or nothing
+# --- Atomicity
 
 
-BAD = [
+INVALID_SPECS = [
     (add.spec(1, {2}), TypeError),
     (add.spec(1), TypeError),
     (add.using(dedup="").spec(1, 2), ValueError),
@@ -323,18 +325,18 @@ BAD = [
 ]
 
 
-@pytest.mark.parametrize("spec, kind", BAD)
+@pytest.mark.parametrize("spec, kind", INVALID_SPECS)
 @pytest.mark.parametrize("inside", [False, True])
-def test_110_one_bad_spec(spec, kind, inside):
-    """It is told which, before anything is written, in a transaction or not."""
+def test_one_invalid_spec_rejects_batch(spec, kind, inside):
+    """The error names the invalid spec and is raised before anything is written."""
     specs = [add.using(dedup=f"k{number}").spec(number, 0) for number in range(60)]
     specs[57] = spec
     with statements() as seen, pytest.raises(kind) as caught:
         if inside:
             with transaction.atomic():
-                many(specs)
+                dispatch_many(specs)
         else:
-            many(specs)
+            dispatch_many(specs)
     assert any("spec 57" in note for note in caught.value.__notes__)
     assert not [sql for sql in seen if "leasequeue_job" in sql]
 
@@ -342,7 +344,7 @@ def test_110_one_bad_spec(spec, kind, inside):
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("keyed", [False, True])
 def test_all_or_nothing(keyed, small_chunks):
-    """The process may end before any statement; no part of the batch is stored."""
+    """No part of the batch is stored, whichever statement the process dies before."""
     specs = [
         add.using(dedup=f"k{number}" if keyed else None).spec(number, 0)
         for number in range(35)
@@ -350,129 +352,128 @@ def test_all_or_nothing(keyed, small_chunks):
     for passed in range(100):
         try:
             with ending_after(passed):
-                answers = many(specs)
+                results = dispatch_many(specs)
             break
         except DatabaseError:
             assert not Job.objects.exists()
     assert passed >= 3
-    assert in_order(answers)
+    assert results_match_specs(results)
 
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("keyed", [False, True])
-def test_passing_trouble_is_rerun(keyed, small_chunks):
-    """After a deadlock or two the whole batch is run again, and stored once."""
+def test_transient_error_is_retried(keyed, small_chunks):
+    """After a deadlock, the whole batch is retried and stored once."""
     specs = [
         add.using(dedup=f"k{number}" if keyed else None).spec(number, 0)
         for number in range(15)
     ]
     with failing(deadlock(), times=2, match="INSERT INTO") as refused:
-        answers = many(specs)
+        results = dispatch_many(specs)
     assert len(refused) == 2
     assert Job.objects.count() == 15
-    assert in_order(answers)
+    assert results_match_specs(results)
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_lost_connection_is_never_rerun():
-    """The batch may have been stored; a second one would run everything twice."""
+def test_batch_is_not_retried_after_lost_connection():
+    """The batch may have been stored, so a retry could run every job twice."""
     lost = failing(connection_lost(), times=10**6, match="INSERT INTO")
     with lost as refused, pytest.raises(DatabaseError):
-        many([add.spec(1, 2)])
+        dispatch_many([add.spec(1, 2)])
     assert len(refused) == 1
 
 
 @pytest.mark.django_db(transaction=True)
-def test_105_in_the_callers_transaction():
-    """It commits and rolls back with it."""
+def test_batch_joins_caller_transaction():
+    """The batch commits and rolls back with the caller's transaction."""
     with pytest.raises(ZeroDivisionError), transaction.atomic():
-        many([add.spec(1, 2), add.using(dedup="k").spec(1, 2)])
+        dispatch_many([add.spec(1, 2), add.using(dedup="k").spec(1, 2)])
         raise ZeroDivisionError
     assert table() == {}
     with transaction.atomic():
-        many([add.spec(1, 2), add.using(dedup="k").spec(1, 2)])
+        dispatch_many([add.spec(1, 2), add.using(dedup="k").spec(1, 2)])
     assert len(table()) == 2
 
 
-# --- Ids that are held
+# --- Dedup ids
 
 
-def outcomes(answers):
-    return [answer.outcome.value for answer in answers]
+def outcomes(results):
+    return [result.outcome.value for result in results]
 
 
-def keyed(*words, **options):
+def keyed(*dedup_ids, **options):
     return [
-        add.using(dedup=word, **options).spec(number, 0)
-        for number, word in enumerate(words)
+        add.using(dedup=dedup_id, **options).spec(number, 0)
+        for number, dedup_id in enumerate(dedup_ids)
     ]
 
 
-def test_038_held_and_repeated_ids():
-    """One row an id: the first of the batch wins, a holder before them all."""
+def test_held_and_repeated_dedup_ids():
+    """Each id gets one row. An existing holder wins, or else the first spec in the batch."""
     holder = Job.objects.dispatch(add, [1, 2], dedup="k").job
-    answers = many(keyed("k", "k", "j"))
-    assert outcomes(answers) == ["skipped", "skipped", "added"]
-    assert answers[0].job.id == answers[1].job.id == holder.id
+    results = dispatch_many(keyed("k", "k", "j"))
+    assert outcomes(results) == ["skipped", "skipped", "added"]
+    assert results[0].job.id == results[1].job.id == holder.id
     assert row(holder)["suppressed"] == 2
-    answers = many(keyed("m", "m"))
-    assert outcomes(answers) == ["added", "skipped"]
-    assert answers[0].job.id == answers[1].job.id
-    assert row(answers[0].job)["suppressed"] == 1
+    results = dispatch_many(keyed("m", "m"))
+    assert outcomes(results) == ["added", "skipped"]
+    assert results[0].job.id == results[1].job.id
+    assert row(results[0].job)["suppressed"] == 1
     assert sorted(Job.objects.values_list("dedup_id", flat=True)) == ["j", "k", "m"]
 
 
-def test_038_queues_apart():
-    """The same id in two queues is two ids."""
-    answers = many(
+def test_dedup_ids_are_scoped_to_queue():
+    """The same dedup id in two queues creates two jobs."""
+    results = dispatch_many(
         [*keyed("k", queue="a"), *keyed("k", queue="b"), *keyed("k", queue="a")]
     )
-    assert outcomes(answers) == ["added", "added", "skipped"]
+    assert outcomes(results) == ["added", "added", "skipped"]
 
 
-def test_ids_out_of_order(small_chunks):
-    """Whatever order the ids have, answers and job ids keep that of the specs."""
-    words = [f"k{(number * 17) % 61:04}" for number in range(61)]
-    answers = many(keyed(*words))
-    assert in_order(answers)
-    found = ids(answer.job for answer in answers)
-    assert found == sorted(found)
-    for answer, word in zip(answers, words, strict=True):
-        assert row(answer.job)["dedup_id"] == answer.job.dedup_id == word
+def test_unsorted_dedup_ids_keep_spec_order(small_chunks):
+    """Results and job ids follow the order of the specs, not that of the dedup ids."""
+    dedup_ids = [f"k{(number * 17) % 61:04}" for number in range(61)]
+    results = dispatch_many(keyed(*dedup_ids))
+    assert results_match_specs(results)
+    job_ids = ids(result.job for result in results)
+    assert job_ids == sorted(job_ids)
+    for result, dedup_id in zip(results, dedup_ids, strict=True):
+        assert row(result.job)["dedup_id"] == result.job.dedup_id == dedup_id
 
 
-def test_032_ended_holders():
-    """Their ids are taken over, all in the one batch."""
-    former = many(keyed("a", "b", "c"))
-    held = claim()
-    Job.objects.settle([(job, Succeeded()) for job in held[:2]])
-    answers = many(keyed("c", "b", "a", "d"))
-    assert outcomes(answers) == ["skipped", "added", "added", "added"]
-    assert answers[0].job.id == former[2].job.id
+def test_dedup_ids_of_finished_holders_are_taken_over():
+    former = dispatch_many(keyed("a", "b", "c"))
+    claimed = claim()
+    Job.objects.settle([(job, Succeeded()) for job in claimed[:2]])
+    results = dispatch_many(keyed("c", "b", "a", "d"))
+    assert outcomes(results) == ["skipped", "added", "added", "added"]
+    assert results[0].job.id == former[2].job.id
     assert row(former[0].job)["released_dedup_id"] == "a"
 
 
 @pytest.mark.parametrize("state", ["pending", "leased", "succeeded"])
-def test_036_another_task_with_the_same_id(state):
-    """It is refused before anything is written."""
+def test_dedup_id_held_by_other_task_rejects_batch(state):
+    """The batch is rejected before anything is written."""
     traits = {} if state == "pending" else {state: True}
     JobFactory(queue="default", dedup_id="k", dedup_hold="removed", **traits)
     before = table()
     specs = [*keyed("j", "i"), record_effect.using(dedup="k").spec("x")]
     with pytest.raises(DedupConflict) as caught:
-        many(specs)
+        dispatch_many(specs)
     assert caught.value.owner_task == "tests.tasks.add"
     assert table() == before
 
 
-def test_036_two_tasks_with_one_id_in_a_batch():
-    """Neither is stored: which of them is meant is for the caller to say."""
+def test_two_tasks_with_same_dedup_id_in_batch():
+    """Neither job is stored, since only the caller can decide which one is meant."""
     with pytest.raises(DedupConflict):
-        many([*keyed("k"), record_effect.using(dedup="k").spec("x")])
+        dispatch_many([*keyed("k"), record_effect.using(dedup="k").spec("x")])
     assert table() == {}
 
 
-def test_windows():
+def test_extend_and_replace_in_batch():
     """A batch extends and replaces as single dispatches do."""
     first = Job.objects.dispatch(add, [1, 2], dedup=Dedup("k", ttl=60), delay=60).job
     Job.objects.filter(pk=first.id).update(dedup_until=DatabaseNow(50))
@@ -480,41 +481,41 @@ def test_windows():
     asked = Dedup("k", ttl=60, extend=True)
     swap = Dedup("j", replace=True)
     Job.objects.dispatch(add, [1, 2], dedup="j")
-    answers = many(
+    results = dispatch_many(
         [add.using(dedup=asked).spec(8, 9), add.using(dedup=swap).spec(8, 9)]
     )
-    assert [answer.outcome for answer in answers] == [
+    assert [result.outcome for result in results] == [
         *(DispatchOutcome.EXTENDED, DispatchOutcome.REPLACED),
     ]
     assert row(first)["dedup_until"] > before["dedup_until"]
     assert row(first)["args"] == [1, 2]
-    assert row(answers[1].job)["args"] == [8, 9]
+    assert row(results[1].job)["args"] == [8, 9]
 
 
 @pytest.mark.django_db(transaction=True)
-def test_018_a_batch_of_duplicates_does_not_poison_the_block():
-    """The caller's transaction goes on and commits."""
+def test_duplicates_in_batch_leave_transaction_usable():
+    """The caller's transaction continues and commits."""
     with transaction.atomic():
-        many(keyed("k", "j"))
-        answers = many(keyed("j", "k", "k"))
+        dispatch_many(keyed("k", "j"))
+        results = dispatch_many(keyed("j", "k", "k"))
         Effect.objects.create(name="after")
-    assert outcomes(answers) == ["skipped"] * 3
+    assert outcomes(results) == ["skipped"] * 3
     assert len(table()) == 2
     assert Effect.objects.count() == 1
 
 
 @pytest.mark.django_db(databases=["default", "other"])
 def test_other_database():
-    """`using(alias)` stores all of it there."""
-    many(keyed("k"))
-    answers = many(keyed("k", "j"), using="other")
-    assert outcomes(answers) == ["added", "added"]
+    """`using(alias)` stores the whole batch in that database."""
+    dispatch_many(keyed("k"))
+    results = dispatch_many(keyed("k", "j"), using="other")
+    assert outcomes(results) == ["added", "added"]
     assert len(table()) == 1
-    assert set(table(using="other")) == set(ids(answer.job for answer in answers))
+    assert set(table(using="other")) == set(ids(result.job for result in results))
 
 
-def test_groups_that_wait_for_each_other_by_after_group_alone():
+def test_circular_after_group_is_rejected():
     specs = [add.using(group=a, after_group=b).spec(1, 2) for a, b in ("gh", "hg")]
     with pytest.raises(ValueError, match="would wait for each other"):
-        many(specs)
+        dispatch_many(specs)
     assert not Job.objects.exists()

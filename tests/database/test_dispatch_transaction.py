@@ -1,4 +1,4 @@
-"""Dispatch in transactions: it goes with the caller's, and what trouble in them means."""
+"""Tests for dispatching inside the caller's transaction, and for database errors."""
 
 import pytest
 from django.db import DatabaseError, IntegrityError, connection, transaction
@@ -31,8 +31,8 @@ def dispatch(*args, task=add, **options):
 
 
 @pytest.mark.parametrize("dedup", [None, "k"])
-def test_105_not_before_the_commit(dedup):
-    """Other connections see and claim the job only once its data is there."""
+def test_job_is_invisible_before_commit(dedup):
+    """Other connections can see and claim the job only once its data is committed."""
     with transaction.atomic():
         effect = Effect.objects.create(name="order")
         job = dispatch(dedup=dedup).job
@@ -43,8 +43,8 @@ def test_105_not_before_the_commit(dedup):
 
 
 @pytest.mark.parametrize("dedup", [None, "k"])
-def test_105_never_after_a_rollback(dedup):
-    """It is gone with the caller's other writes."""
+def test_job_is_discarded_on_rollback(dedup):
+    """The job is rolled back with the caller's other writes."""
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         Effect.objects.create(name="order")
         dispatch(dedup=dedup)
@@ -55,8 +55,8 @@ def test_105_never_after_a_rollback(dedup):
 
 
 @pytest.mark.parametrize("dedup", [None, "k"])
-def test_106_a_failed_insert_is_raised_inside_the_block(dedup):
-    """The caller hears of it before the commit, and everything goes back together."""
+def test_failed_insert_is_raised_inside_atomic_block(dedup):
+    """The error reaches the caller before the commit, so everything rolls back together."""
     full = DatabaseError("disk full")
     with pytest.raises(DatabaseError, match="disk full"), transaction.atomic():
         Effect.objects.create(name="order")
@@ -66,8 +66,8 @@ def test_106_a_failed_insert_is_raised_inside_the_block(dedup):
     assert not Effect.objects.exists()
 
 
-def test_031_the_id_is_free_after_a_rollback():
-    """Of the whole block or of a savepoint in it: added both times."""
+def test_dedup_id_is_free_after_rollback():
+    """Rolling back either the transaction or a savepoint frees the dedup id."""
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         dispatch(dedup="k")
         raise ZeroDivisionError
@@ -81,8 +81,8 @@ def test_031_the_id_is_free_after_a_rollback():
 
 
 @pytest.mark.parametrize("depth", [1, 2, 3])
-def test_018_a_duplicate_does_not_poison_the_block(depth):
-    """The block goes on after it, and commits: one job, one row of the app's own."""
+def test_duplicate_leaves_transaction_usable(depth):
+    """After a duplicate, the block continues and commits the job and the app's row."""
 
     def work(left):
         with transaction.atomic():
@@ -100,8 +100,8 @@ def test_018_a_duplicate_does_not_poison_the_block(depth):
     assert Effect.objects.count() == 1
 
 
-def test_108_it_goes_with_its_own_database():
-    """A rollback of another database does not touch it; one of its own does."""
+def test_dispatch_joins_only_its_own_database_transaction():
+    """Only a rollback on the job's own database discards the job."""
     there = Job.objects.using("other")
     for here_fails, there_fails, kept in [(1, 0, True), (0, 1, False), (1, 1, False)]:
         try:
@@ -120,7 +120,7 @@ def test_108_it_goes_with_its_own_database():
 
 
 def test_other_database():
-    """`using(alias)` and `using(database=alias)` store there, and answer from there."""
+    """`using(alias)` and `using(database=alias)` write to and read from that database."""
     here = dispatch(dedup="k").job
     there = Job.objects.using("other").dispatch(add, [1, 2], dedup="k")
     assert there.added
@@ -132,7 +132,7 @@ def test_other_database():
     assert set(table(using="other")) == {there.job.id}
 
 
-# --- Trouble
+# --- Database errors
 
 
 def _insert_fails(error, times):
@@ -141,8 +141,8 @@ def _insert_fails(error, times):
 
 @pytest.mark.parametrize("dedup", [None, "k"])
 @pytest.mark.parametrize("error", [deadlock, lock_wait])
-def test_passing_trouble_is_rerun(dedup, error):
-    """Outside a transaction a deadlock is the queue's affair: the caller gets a job."""
+def test_transient_error_is_retried(dedup, error):
+    """Outside a transaction, the dispatch retries a deadlock and returns a job."""
     with _insert_fails(error(), 3) as refused:
         assert dispatch(dedup=dedup).added
     assert len(refused) == 3
@@ -150,8 +150,8 @@ def test_passing_trouble_is_rerun(dedup, error):
 
 
 @pytest.mark.parametrize("dedup", [None, "k"])
-def test_passing_trouble_in_the_callers_transaction_is_raised(dedup):
-    """There the database has undone more than the dispatch, so only the caller can rerun."""
+def test_transient_error_in_caller_transaction_is_raised(dedup):
+    """The database has rolled back more than the dispatch, so only the caller can retry."""
     always = _insert_fails(deadlock(), 10**6)
     with pytest.raises(DatabaseError), transaction.atomic(), always as refused:
         dispatch(dedup=dedup)
@@ -160,8 +160,8 @@ def test_passing_trouble_in_the_callers_transaction_is_raised(dedup):
 
 
 @pytest.mark.parametrize("dedup", [None, "k"])
-def test_a_lost_connection_is_never_rerun(dedup):
-    """It may have stored the job; a second one would run the task twice."""
+def test_dispatch_is_not_retried_after_lost_connection(dedup):
+    """The job may have been stored, so a retry could run the task twice."""
     with (
         _insert_fails(connection_lost(), 10**6) as refused,
         pytest.raises(DatabaseError),
@@ -171,8 +171,8 @@ def test_a_lost_connection_is_never_rerun(dedup):
 
 
 @pytest.mark.parametrize("dedup", [None, "k"])
-def test_another_violation_is_raised(dedup, monkeypatch):
-    """A primary key that is taken, as after a restore, is not what a dispatch loops on."""
+def test_primary_key_violation_is_raised(dedup, monkeypatch):
+    """A duplicate primary key, as after a restore, isn't retried like a dedup race."""
     taken = JobFactory()
     insert = db.insert_row
     monkeypatch.setattr(
@@ -186,15 +186,15 @@ def test_another_violation_is_raised(dedup, monkeypatch):
     assert set(table()) == {taken.pk}
 
 
-def test_011_a_stale_read_of_the_caller_is_told_at_once():
-    """SQLite can't let a transaction write that has read before another connection wrote.
+def test_stale_read_on_sqlite_fails_immediately():
+    """On SQLite, a transaction can't write if another connection wrote after it read.
 
-    The caller gets the database's error at once, nothing is half done, and the transaction
-    run again goes through. Elsewhere there is no such trouble.
+    The caller gets the database's error immediately, nothing is partly stored, and
+    retrying the transaction succeeds. Other databases don't have this restriction.
     """
     connection.ensure_connection()
     deferred = connection.vendor == "sqlite"
-    usual = connection.transaction_mode if deferred else None
+    original_mode = connection.transaction_mode if deferred else None
     if deferred:
         connection.transaction_mode = None
 
@@ -220,6 +220,6 @@ def test_011_a_stale_read_of_the_caller_is_told_at_once():
             order(other)
     finally:
         if deferred:
-            connection.transaction_mode = usual
+            connection.transaction_mode = original_mode
     assert {job.dedup_id for job in Job.objects.all()} == {"j", "k"}
     assert Effect.objects.count() == 1

@@ -1,4 +1,4 @@
-"""dumpdata and loaddata: all tables of the queue, in each format of Django's."""
+"""Tests that dumpdata and loaddata round-trip all tables in Django's formats."""
 
 from datetime import datetime
 
@@ -27,8 +27,8 @@ from tests.support.scheduling import a_schedule
 MODELS = [*apps.get_app_config("leasequeue").get_models()]
 
 
-def make_rows():
-    """Make a row of each table, and of each kind of JSON value."""
+def create_rows():
+    """Create a row in each table, and a job for each type of JSON value."""
     now = DatabaseNow()
     job = JobFactory(failed=True, keyed=True, kwargs={"x": 1e22}, meta={"é": [None]})
     for result in ("5", "null", " <a> ", 5, False, [1, {"a": "\x01"}], {}):
@@ -57,25 +57,25 @@ def make_rows():
 
 
 def rows():
-    """Return all rows, their times cut to milliseconds, as Django's JSON has them."""
+    """Return all rows, with times truncated to milliseconds as in Django's JSON format."""
     return {
         model: [
-            {name: _cut(value) for name, value in row.items()}
+            {name: _truncate_datetime(value) for name, value in row.items()}
             for row in model.objects.order_by("pk").values()
         ]
         for model in MODELS
     }
 
 
-def _cut(value):
+def _truncate_datetime(value):
     return (
         value.isoformat("T", "milliseconds") if isinstance(value, datetime) else value
     )
 
 
 @pytest.mark.parametrize("form", ["json", "jsonl", "xml"])
-def test_each_table_comes_back_as_it_went(form, tmp_path):
-    make_rows()
+def test_every_table_round_trips(form, tmp_path):
+    create_rows()
     before = rows()
     assert all(before.values())
     file = tmp_path / f"dump.{form}"

@@ -1,6 +1,7 @@
-"""The table of dedup: every holder x every way to hold the id x every flag, the whole row after.
+"""Tests for every combination of holder state, hold rule and dedup flags.
 
-What is expected stands here in full, by state and flag, and is not computed from the code.
+Each case checks the whole row afterwards. The expected results are written out by state
+and flag, rather than computed from the code under test.
 """
 
 from datetime import datetime, timedelta
@@ -22,7 +23,7 @@ TTL = timedelta(minutes=10)
 OTHER_TTL = timedelta(minutes=3)
 ERROR = {"exception_class": "builtins.ValueError", "message": "as asked"}
 
-# The columns of each state of a holder.
+# The column values for each state of the job that holds the dedup id.
 LEASE = {"status": "running", "worker": "w", "claims": 1, "started_at": DatabaseNow(-9)}
 ENDED = {"claims": 1, "attempts": 1, "finished_at": DatabaseNow(-2)}
 STATES = {
@@ -44,9 +45,9 @@ PENDING = ("pending", "delayed", "waiting for retry")
 RUNNING = ("running", "lease expired")
 FINISHED = ("succeeded", "failed", "cancelled")
 
-# How the holder was dispatched: the rules, whether its window is over, and whether it holds
-# the id while unfinished and when finished.
-HOLDING = {
+# Maps each hold rule to (Dedup options, whether the window has expired, whether the id
+# is held while the job is unfinished, whether it's held once the job has finished).
+HOLD_RULES = {
     "by default": ({}, False, True, False),
     "until finished": ({"until": "finished"}, False, True, False),
     "until removed": ({"until": "removed"}, False, True, True),
@@ -78,16 +79,16 @@ HOLDING = {
     ),
 }
 
-# What is asked -> of a pending, a running and a finished holder: the word, and what changes.
-# A holder without a window can't be extended: then there is no "window" to change, and
-# "extended" is "skipped".
-NOTHING = ("skipped", "")
-ANSWERS = {
-    "": (NOTHING, NOTHING, NOTHING),
+# EXPECTED_BY_FLAGS maps the duplicate's flags to (outcome, what changes) for a pending,
+# a running and a finished holder. A holder without a window can't be extended, so in
+# that case "window" doesn't change and "extended" becomes "skipped".
+UNCHANGED = ("skipped", "")
+EXPECTED_BY_FLAGS = {
+    "": (UNCHANGED, UNCHANGED, UNCHANGED),
     "extend": (("extended", "window"), ("extended", "window"), ("extended", "window")),
-    "replace": (("replaced", "args"), NOTHING, NOTHING),
-    "replace postpone": (("replaced", "args run_at"), NOTHING, NOTHING),
-    "rerun": (NOTHING, ("rerun", "rerun"), NOTHING),
+    "replace": (("replaced", "args"), UNCHANGED, UNCHANGED),
+    "replace postpone": (("replaced", "args run_at"), UNCHANGED, UNCHANGED),
+    "rerun": (UNCHANGED, ("rerun", "rerun"), UNCHANGED),
     "extend replace": (
         ("replaced", "window args"),
         ("extended", "window"),
@@ -103,11 +104,11 @@ ANSWERS = {
         ("rerun", "window rerun"),
         ("extended", "window"),
     ),
-    "replace rerun": (("replaced", "args"), ("rerun", "rerun next_args"), NOTHING),
+    "replace rerun": (("replaced", "args"), ("rerun", "rerun next_args"), UNCHANGED),
     "replace postpone rerun": (
         ("replaced", "args run_at"),
         ("rerun", "rerun next_args"),
-        NOTHING,
+        UNCHANGED,
     ),
     "extend replace rerun": (
         ("replaced", "window args"),
@@ -120,7 +121,7 @@ ANSWERS = {
         ("extended", "window"),
     ),
 }
-CASES = [(how, asked) for how in HOLDING for asked in ANSWERS]
+CASES = [(how, asked) for how in HOLD_RULES for asked in EXPECTED_BY_FLAGS]
 
 
 def one_by_one(specs):
@@ -149,67 +150,76 @@ def in_a_batch_in_a_transaction(specs):
     "dispatch",
     [one_by_one, in_a_transaction, in_a_batch, in_a_batch_in_a_transaction],
 )
-def test_the_table(state, dispatch):
-    """The word, the job and every column of every row are as the table has them."""
-    holders = make_holders(state)
+def test_dedup_outcome_matrix(state, dispatch):
+    """The outcome, the returned job and every column match the expected values."""
+    holders = create_holders(state)
     before = rows()
-    done = dispatch(
+    results = dispatch(
         [
-            add.using(dedup=asking(asked, dedup_id(how, asked)), delay=HOUR).spec(
-                9, b=8
-            )
-            for how, asked in CASES
+            add.using(
+                dedup=build_dedup(flag_names, dedup_id(hold_rule, flag_names)),
+                delay=HOUR,
+            ).spec(9, b=8)
+            for hold_rule, flag_names in CASES
         ]
     )
     after = rows()
     wrong = {
-        (how, asked): [expected, seen]
-        for (how, asked), holder, one in zip(CASES, holders, done, strict=True)
+        (hold_rule, flag_names): [expected, seen]
+        for (hold_rule, flag_names), holder, result in zip(
+            CASES, holders, results, strict=True
+        )
         for expected, seen in [
             (
-                expectation(state, how, asked, before[holder]),
-                observation(before[holder], one, after),
+                expectation(state, hold_rule, flag_names, before[holder]),
+                observation(before[holder], result, after),
             )
         ]
         if expected != seen
     }
     assert wrong == {}
-    # Nothing else was made.
-    assert len(after) - len(before) == sum(one.added for one in done)
+    # No other rows were created.
+    assert len(after) - len(before) == sum(result.added for result in results)
 
 
-def test_the_docs_have_the_table():
-    """The table of docs/dedup.md, with its rule for combined options, gives every outcome."""
+def test_documented_outcome_table_matches():
+    """The table in docs/dedup.md and its rule for combined options predict every outcome."""
     rows = documents.table("option | pending", documents.DEDUP)
-    for asked, cells in ANSWERS.items():
-        applying = [row[1:] for row in rows if row[0].strip("`") in asked.split()]
+    for flag_names, cells in EXPECTED_BY_FLAGS.items():
+        applying = [row[1:] for row in rows if row[0].strip("`") in flag_names.split()]
         for status, (outcome, _) in enumerate(cells):
-            done = [row[status] for row in applying if row[status] != "skipped"]
-            assert [*done, "skipped"][0] == outcome, (asked, status)
+            results = [row[status] for row in applying if row[status] != "skipped"]
+            assert [*results, "skipped"][0] == outcome, (flag_names, status)
 
 
-def dedup_id(how, asked):
-    return f"{how}/{asked}"
+def dedup_id(hold_rule, flag_names):
+    return f"{hold_rule}/{flag_names}"
 
 
-def asking(asked, name):
-    flags = dict.fromkeys(asked.split(), True)
+def build_dedup(flag_names, name):
+    flags = dict.fromkeys(flag_names.split(), True)
     return Dedup(name, ttl=OTHER_TTL if "extend" in flags else None, **flags)
 
 
-def make_holders(state):
-    """One holder for each case, dispatched by its rules and then moved to its state."""
+def create_holders(state):
+    """Dispatch a holder for each case with its hold rule, and put it in `state`."""
     specs = [
-        add.using(dedup=Dedup(dedup_id(how, asked), **HOLDING[how][0])).spec(1, 2)
-        for how, asked in CASES
+        add.using(
+            dedup=Dedup(dedup_id(hold_rule, flag_names), **HOLD_RULES[hold_rule][0])
+        ).spec(1, 2)
+        for hold_rule, flag_names in CASES
     ]
-    holders = [one.job.pk for one in Job.objects.dispatch_many(specs)]
+    holders = [result.job.pk for result in Job.objects.dispatch_many(specs)]
     columns = dict(STATES[state])
     if columns.get("status") == "running":
         columns["processing_token"] = uuid4()
     if columns:
         Job.objects.filter(pk__in=holders).update(**columns)
-    over = [pk for pk, (how, _) in zip(holders, CASES, strict=True) if HOLDING[how][1]]
+    over = [
+        pk
+        for pk, (hold_rule, _) in zip(holders, CASES, strict=True)
+        if HOLD_RULES[hold_rule][1]
+    ]
     Job.objects.filter(pk__in=over).update(dedup_until=DatabaseNow(-1))
     return holders
 
@@ -218,14 +228,22 @@ def rows():
     return {row["id"]: row for row in Job.objects.values()}
 
 
-def expectation(state, how, asked, holder):
-    """(word, which job is returned, changed columns of the holder, the new row or None)."""
-    rules, _, unfinished_holds, finished_holds = HOLDING[how]
+def expectation(state, hold_rule, flag_names, holder):
+    """Return (outcome, which job is returned, holder's changed columns, new row or None)."""
+    rules, _, unfinished_holds, finished_holds = HOLD_RULES[hold_rule]
     if not (finished_holds if state in FINISHED else unfinished_holds):
-        released = {"dedup_id": None, "released_dedup_id": dedup_id(how, asked)}
-        return "added", "new", released, NEW | window_of_the_new(asked)
+        released = {
+            "dedup_id": None,
+            "released_dedup_id": dedup_id(hold_rule, flag_names),
+        }
+        return (
+            "added",
+            "new",
+            released,
+            NEW_JOB_COLUMNS | new_job_window_columns(flag_names),
+        )
     group = [state in PENDING, state in RUNNING, state in FINISHED].index(True)
-    word, changes = ANSWERS[asked][group]
+    outcome, changes = EXPECTED_BY_FLAGS[flag_names][group]
     changed = {"suppressed": 1, "last_suppressed_at": "now"}
     for change in changes.split():
         if change == "window" and "ttl" in rules:
@@ -238,13 +256,13 @@ def expectation(state, how, asked, holder):
             changed["rerun"] = True
         if change == "next_args":
             changed |= {"next_args": [9], "next_kwargs": {"b": 8}}
-    if word == "extended" and "ttl" not in rules:
-        word = "skipped"
-    return word, "holder", changed, None
+    if outcome == "extended" and "ttl" not in rules:
+        outcome = "skipped"
+    return outcome, "holder", changed, None
 
 
-# The columns of a new job, beside those that are as every new job has them.
-NEW = {
+# The columns of a newly added job that aren't covered by DEFAULTS.
+NEW_JOB_COLUMNS = {
     "queue": "default",
     "task": "tests.tasks.add",
     "args": [9],
@@ -302,8 +320,8 @@ DEFAULTS = {
 }
 
 
-def window_of_the_new(asked):
-    if "extend" not in asked:
+def new_job_window_columns(flag_names):
+    if "extend" not in flag_names:
         return {}
     return {
         "dedup_hold": "",
@@ -312,31 +330,31 @@ def window_of_the_new(asked):
     }
 
 
-def observation(holder, one, after):
-    """The same of what has happened."""
+def observation(holder, result, after):
+    """Return the actual results, in the same form as expectation()."""
     row = after[holder["id"]]
     changed = {name: row[name] for name in row if row[name] != holder[name]}
     moment = changed.get("last_suppressed_at")
-    changed = {name: spelled(value, moment) for name, value in changed.items()}
-    returned = after[one.job.pk]
+    changed = {name: format_relative(value, moment) for name, value in changed.items()}
+    returned = after[result.job.pk]
     for name in ("status", "dedup_id", "args", "kwargs", "next_args", "rerun"):
-        assert getattr(one.job, name) == returned[name]
-    if one.job.pk == holder["id"]:
-        return one.outcome.value, "holder", changed, None
+        assert getattr(result.job, name) == returned[name]
+    if result.job.pk == holder["id"]:
+        return result.outcome.value, "holder", changed, None
     new = {
-        name: spelled(value, returned["created_at"])
+        name: format_relative(value, returned["created_at"])
         for name, value in returned.items()
         if DEFAULTS.get(name, "none") != value
     }
-    # The id is looked at by the way, and the token marks a bulk insert.
+    # The dedup id is checked separately. last_token only marks a bulk insert.
     assert new.pop("dedup_id") == holder["dedup_id"]
     del new["id"], new["nonce"]
     new.pop("last_token", None)
-    return one.outcome.value, "new", changed, new
+    return result.outcome.value, "new", changed, new
 
 
-def spelled(value, moment):
-    """A time by its distance from the one at which the same statement was run."""
+def format_relative(value, moment):
+    """Format a datetime as its offset from `moment`, the time at which the statement ran."""
     if not isinstance(value, datetime):
         return value
     return "now" if value == moment else f"now + {value - moment}"

@@ -1,4 +1,4 @@
-"""What a database error means: each kind brought about for real, then asked about."""
+"""Tests for classifying database errors, using real errors where possible."""
 
 import contextlib
 import threading
@@ -31,28 +31,28 @@ from tests.support.job_rows import connection_lost, deadlock, time_of_reruns
 transactional = pytest.mark.django_db(transaction=True)
 
 
-def kinds(error, of=connection):
-    """Return the words that hold for an error."""
-    asked = {
+def categories(error, of=connection):
+    """Return the set of categories that an error belongs to."""
+    predicates = {
         "passing": db.is_transient,
         "wait": is_lock_wait,
         "lost": db.is_connection_lost,
         "unwritable": db.is_unwritable,
     }
-    return {word for word, holds in asked.items() if holds(error, of)}
+    return {word for word, holds in predicates.items() if holds(error, of)}
 
 
 @contextlib.contextmanager
-def caught(*classes):
-    """Yield a list that holds the database's error after the block."""
-    found = []
+def capture_db_error(*classes):
+    """Yield a list that holds the raised database error once the block has exited."""
+    errors_raised = []
     with pytest.raises(classes or DatabaseError) as info, transaction.atomic():
-        yield found
-    found.append(info.value)
+        yield errors_raised
+    errors_raised.append(info.value)
 
 
-def run(sql, params=None, of=connection):
-    with of.cursor() as cursor:
+def run(sql, params=None, conn=connection):
+    with conn.cursor() as cursor:
         cursor.execute(sql, params)
         return cursor.fetchall() if cursor.description else None
 
@@ -74,11 +74,11 @@ READ_ONLY = {
 }
 
 
-def test_a_write_that_is_refused_as_all_are():
-    """Here by the transaction's mode; test_read_only has servers that refuse everybody's."""
+def test_read_only_error_is_unwritable():
+    """This uses a read-only transaction. test_read_only covers read-only servers."""
     if is_vendor("mysql"):
         pytest.skip("there it can't be said in a transaction")
-    with caught() as found:
+    with capture_db_error() as errors_raised:
         run(READ_ONLY[connection.vendor])
         try:
             with transaction.atomic():
@@ -86,23 +86,23 @@ def test_a_write_that_is_refused_as_all_are():
         finally:
             if is_vendor("sqlite"):
                 run("PRAGMA query_only = OFF")
-    assert kinds(found[0]) == {"unwritable"}
+    assert categories(errors_raised[0]) == {"unwritable"}
 
 
 @pytest.mark.parametrize(
     ("number", "expected"), [(1047, {"unwritable"}), (1180, {"lost"})]
 )
-def test_a_node_of_galera_without_the_others(number, expected):
-    """It refuses each statement, or tells of a COMMIT of which it is unknown what became."""
+def test_errors_of_isolated_galera_node(number, expected):
+    """An isolated node rejects every statement, or reports a COMMIT with an unknown outcome."""
     skip_unless(is_vendor("mysql"), "not on this database")
-    with caught(OperationalError) as found:
+    with capture_db_error(OperationalError) as errors_raised:
         run("SIGNAL SQLSTATE '08S01' SET MYSQL_ERRNO = %s", [number])
-    assert kinds(found[0]) == expected
+    assert categories(errors_raised[0]) == expected
 
 
 @transactional
-def test_a_node_that_is_not_ready_is_asked_again():
-    """Alone, where nothing was done yet; in the caller's transaction it is raised."""
+def test_galera_node_not_ready_is_retried():
+    """The error is retried outside a transaction, and raised inside the caller's."""
     skip_unless(is_vendor("mysql"), "not on this database")
     tries = []
 
@@ -114,14 +114,14 @@ def test_a_node_that_is_not_ready_is_asked_again():
 
     assert db.retry_transient("default", DEADLINE, ask) == "answer"
     tries.clear()
-    with caught(OperationalError) as found:
+    with capture_db_error(OperationalError) as errors_raised:
         db.retry_transient("default", DEADLINE, ask)
-    assert found[0].args[0] == 1047
+    assert errors_raised[0].args[0] == 1047
 
 
-# --- Violations
+# --- Constraint violations
 
-NASTY = [
+TRICKY_VALUES = [
     "plain",
     "leasequeue_dedup",
     "leasequeue_tick",
@@ -143,7 +143,7 @@ NASTY = [
 DEDUP, TICK = Job._meta.constraints[:2]
 
 
-def violated(error):
+def violated_constraints(error):
     return {
         constraint.name
         for constraint in (DEDUP, TICK)
@@ -151,27 +151,27 @@ def violated(error):
     }
 
 
-@pytest.mark.parametrize("text", NASTY, ids=range(len(NASTY)))
-def test_which_constraint_is_violated(text):
-    """Whatever the texts say, the unique constraint is told from the other and the key."""
+@pytest.mark.parametrize("text", TRICKY_VALUES, ids=range(len(TRICKY_VALUES)))
+def test_violated_constraint_is_identified(text):
+    """The two unique constraints and the primary key are distinguished for any values."""
     at = JobFactory().run_at
     same = {"queue": text, "dedup_id": text, "schedule": text, "tick": at}
     job = JobFactory(**same)
-    with caught(IntegrityError) as found:
+    with capture_db_error(IntegrityError) as errors_raised:
         JobFactory(**{**same, "tick": None})
-    assert violated(found[0]) == {"leasequeue_dedup"}
-    with caught(IntegrityError) as found:
+    assert violated_constraints(errors_raised[0]) == {"leasequeue_dedup"}
+    with capture_db_error(IntegrityError) as errors_raised:
         JobFactory(**{**same, "dedup_id": None})
-    assert violated(found[0]) == {"leasequeue_tick"}
-    with caught(IntegrityError) as found:
+    assert violated_constraints(errors_raised[0]) == {"leasequeue_tick"}
+    with capture_db_error(IntegrityError) as errors_raised:
         JobFactory(id=job.pk, **{**same, "dedup_id": "b", "schedule": "b"})
-    assert violated(found[0]) == set()
-    assert kinds(found[0]) == set()
+    assert violated_constraints(errors_raised[0]) == set()
+    assert categories(errors_raised[0]) == set()
 
 
-def test_violation_by_a_batch_and_by_an_update():
+def test_violation_in_bulk_create_and_update():
     first = JobFactory(queue="q", dedup_id="a")
-    with caught(IntegrityError) as found:
+    with capture_db_error(IntegrityError) as errors_raised:
         Job.objects.bulk_create(
             Job(
                 queue="q",
@@ -182,18 +182,18 @@ def test_violation_by_a_batch_and_by_an_update():
             )
             for name in ("b", "c", "a")
         )
-    assert violated(found[0]) == {"leasequeue_dedup"}
+    assert violated_constraints(errors_raised[0]) == {"leasequeue_dedup"}
     other = JobFactory(queue="q", dedup_id="b")
-    with caught(IntegrityError) as found:
+    with capture_db_error(IntegrityError) as errors_raised:
         Job.objects.filter(pk=other.pk).update(dedup_id="a")
-    assert violated(found[0]) == {"leasequeue_dedup"}
+    assert violated_constraints(errors_raised[0]) == {"leasequeue_dedup"}
 
 
 @pytest.mark.parametrize("column", [{"status": "running"}, {"task": None}])
-def test_other_refusals_are_no_violation(column):
-    with caught(IntegrityError) as found:
+def test_other_integrity_errors_are_not_unique_violations(column):
+    with capture_db_error(IntegrityError) as errors_raised:
         JobFactory(queue="leasequeue_dedup", dedup_id="leasequeue_dedup", **column)
-    assert violated(found[0]) == set()
+    assert violated_constraints(errors_raised[0]) == set()
 
 
 LANGUAGES = [
@@ -203,34 +203,38 @@ LANGUAGES = [
 ]
 
 
-def test_violation_in_the_servers_languages():
-    """MySQL and MariaDB tell the constraint only in words, which may be of any language."""
+def test_violation_in_any_server_language():
+    """MySQL and MariaDB name the constraint only in the message, which may be localized."""
     skip_unless(is_vendor("mysql"), "only they tell it in words alone")
     text = "' for key 'leasequeue_tick'"
     job = JobFactory(queue="q", dedup_id=text, schedule="' 'leasequeue_dedup'")
     Job.objects.update(tick=DatabaseNow())
     job.refresh_from_db()
-    heard = set()
+    messages = set()
     for language in LANGUAGES:
         with contextlib.suppress(DatabaseError):  # not installed
             run("SET SESSION lc_messages = %s", [language])
-        with caught(IntegrityError) as found:
+        with capture_db_error(IntegrityError) as errors_raised:
             JobFactory(queue="q", dedup_id=text)
-        assert violated(found[0]) == {"leasequeue_dedup"}, found
-        with caught(IntegrityError) as found:
+        assert violated_constraints(errors_raised[0]) == {"leasequeue_dedup"}, (
+            errors_raised
+        )
+        with capture_db_error(IntegrityError) as errors_raised:
             JobFactory(schedule=job.schedule, tick=job.tick)
-        assert violated(found[0]) == {"leasequeue_tick"}, found
-        heard.add(found[0].args[1])
+        assert violated_constraints(errors_raised[0]) == {"leasequeue_tick"}, (
+            errors_raised
+        )
+        messages.add(errors_raised[0].args[1])
     run("SET SESSION lc_messages = 'en_US'")
-    assert heard
+    assert messages
 
 
-# --- Trouble that passes
+# --- Transient errors
 
 
 @transactional
 def test_real_deadlock():
-    """Two callers take two rows in opposite orders: one is told, and may run again."""
+    """Two transactions lock two rows in opposite order, and one gets a transient error."""
     skip_unless(connection.features.has_select_for_update, "no row locks")
     jobs = JobFactory.create_batch(2)
     both_have_one = threading.Barrier(2)
@@ -245,12 +249,12 @@ def test_real_deadlock():
     ends = together(2, take_both, return_exceptions=True)
     [error] = [end for end in ends if end is not None]
     assert isinstance(error, OperationalError)
-    assert kinds(error) == {"passing"}
+    assert categories(error) == {"passing"}
 
 
 @transactional
-def test_real_wait_for_a_lock(second_connection):
-    """A statement that gave up waiting has done nothing and may run again."""
+def test_real_lock_wait_timeout(second_connection):
+    """A statement that timed out waiting for a lock changed nothing and can be retried."""
     job = JobFactory()
     update = "UPDATE leasequeue_job SET priority = priority + 1 WHERE id = %s"
     shorten = {
@@ -260,34 +264,34 @@ def test_real_wait_for_a_lock(second_connection):
     }
     with transaction.atomic():
         run(update, [job.pk])
-        run(shorten[connection.vendor], of=second_connection)
+        run(shorten[connection.vendor], conn=second_connection)
         with pytest.raises(OperationalError) as info:
-            run(update, [job.pk], of=second_connection)
-    # SQLite has no rows to wait for; there the whole file is locked.
+            run(update, [job.pk], conn=second_connection)
+    # SQLite locks the whole file, so its error isn't a row lock wait.
     waits = set() if is_vendor("sqlite") else {"wait"}
-    assert kinds(info.value, second_connection) == {"passing"} | waits
-    run(update, [job.pk], of=second_connection)
+    assert categories(info.value, second_connection) == {"passing"} | waits
+    run(update, [job.pk], conn=second_connection)
     job.refresh_from_db()
     assert job.priority == 2
 
 
 @transactional
-def test_real_refusal_to_wait(second_connection):
-    """NOWAIT is told like a wait that ended."""
+def test_real_nowait_error(second_connection):
+    """A NOWAIT failure is classified like a lock wait timeout."""
     skip_unless(connection.features.has_select_for_update_nowait, "no NOWAIT")
     job = JobFactory()
-    look = "SELECT id FROM leasequeue_job WHERE id = %s FOR UPDATE NOWAIT"
+    lock_sql = "SELECT id FROM leasequeue_job WHERE id = %s FOR UPDATE NOWAIT"
     with transaction.atomic():
-        run(look, [job.pk])
+        run(lock_sql, [job.pk])
         with pytest.raises(OperationalError) as info:
-            run(look, [job.pk], of=second_connection)
-    assert "wait" in kinds(info.value, second_connection)
-    assert "lost" not in kinds(info.value, second_connection)
+            run(lock_sql, [job.pk], conn=second_connection)
+    assert "wait" in categories(info.value, second_connection)
+    assert "lost" not in categories(info.value, second_connection)
 
 
 @transactional
-def test_real_change_under_a_snapshot(second_connection):
-    """A row that was changed after the snapshot was taken: run again, on a newer one."""
+def test_real_serialization_failure(second_connection):
+    """Updating a row that changed after the snapshot was taken is a transient error."""
     job = JobFactory()
     update = "UPDATE leasequeue_job SET priority = priority + 1 WHERE id = %s"
     isolate = {
@@ -295,21 +299,21 @@ def test_real_change_under_a_snapshot(second_connection):
         "mysql": "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ",
         "sqlite": "PRAGMA busy_timeout = 50",
     }
-    run(isolate[connection.vendor], of=second_connection)
+    run(isolate[connection.vendor], conn=second_connection)
     if is_vendor("sqlite"):
         skip_unless(
             run("PRAGMA journal_mode") == [("wal",)], "readers keep writers out"
         )
     if is_vendor("mysql"):
         skip_unless(connection.mysql_is_mariadb, "MySQL lets the newer row be changed")
-        run("SET SESSION innodb_snapshot_isolation = ON", of=second_connection)
-    run("BEGIN", of=second_connection)
-    run("SELECT priority FROM leasequeue_job", of=second_connection)
+        run("SET SESSION innodb_snapshot_isolation = ON", conn=second_connection)
+    run("BEGIN", conn=second_connection)
+    run("SELECT priority FROM leasequeue_job", conn=second_connection)
     Job.objects.update(priority=5)
     with pytest.raises(OperationalError) as info:
-        run(update, [job.pk], of=second_connection)
-    assert kinds(info.value, second_connection) == {"passing"}
-    run("ROLLBACK", of=second_connection)
+        run(update, [job.pk], conn=second_connection)
+    assert categories(info.value, second_connection) == {"passing"}
+    run("ROLLBACK", conn=second_connection)
 
 
 @pytest.mark.parametrize(
@@ -322,63 +326,63 @@ def test_real_change_under_a_snapshot(second_connection):
         "SELECT id FROM leasequeue_job WHERE 'deadlock detected' = (SELECT 1",
     ],
 )
-def test_mistakes_do_not_pass(sql):
-    """A mistake in a statement stays one, whatever words it is made of."""
-    with caught() as found:
+def test_invalid_sql_is_not_transient(sql):
+    """Invalid SQL is never transient, even if it contains words such as "locked"."""
+    with capture_db_error() as errors_raised:
         run(sql)
-    assert kinds(found[0]) == set()
+    assert categories(errors_raised[0]) == set()
 
 
-# --- Connections that are lost
+# --- Lost connections
 
 
 def server_id(of):
-    """Return the number by which the server knows a connection."""
-    run("SELECT 1", of=of)
+    """Return the server's id for a connection."""
+    run("SELECT 1", conn=of)
     if is_vendor("postgresql"):
         return of.connection.info.backend_pid
     return of.connection.thread_id()
 
 
 def kill(pid):
-    """End a connection as an administrator does; returns once the server has done it."""
+    """Terminate a connection as an administrator would, and wait until it's gone."""
     if is_vendor("postgresql"):
         run("SELECT pg_terminate_backend(%s)", [pid])
-        left = "SELECT 1 FROM pg_stat_activity WHERE pid = %s"
+        session_sql = "SELECT 1 FROM pg_stat_activity WHERE pid = %s"
     else:
         run(f"KILL {pid}")
-        left = "SELECT 1 FROM information_schema.processlist WHERE id = %s"
-    eventually(lambda: not run(left, [pid]))
+        session_sql = "SELECT 1 FROM information_schema.processlist WHERE id = %s"
+    eventually(lambda: not run(session_sql, [pid]))
 
 
 @transactional
-def test_connection_that_was_killed(second_connection):
-    """The next statement finds it dead, and one more finds it still dead."""
+def test_killed_connection(second_connection):
+    """Both the next statement and the one after it report a lost connection."""
     skip_unless(not is_vendor("sqlite"), "a file has no connection to lose")
     kill(server_id(second_connection))
     for _ in range(2):
         with pytest.raises(DatabaseError) as info:
-            run("SELECT 1", of=second_connection)
-        assert kinds(info.value, second_connection) == {"lost"}
+            run("SELECT 1", conn=second_connection)
+        assert categories(info.value, second_connection) == {"lost"}
 
 
 @transactional
-def test_connection_that_was_killed_in_a_transaction(second_connection):
+def test_connection_killed_in_transaction(second_connection):
     skip_unless(not is_vendor("sqlite"), "a file has no connection to lose")
     job = JobFactory()
     second_connection.set_autocommit(False)
-    run("UPDATE leasequeue_job SET priority = 1", of=second_connection)
+    run("UPDATE leasequeue_job SET priority = 1", conn=second_connection)
     kill(server_id(second_connection))
     with pytest.raises(DatabaseError) as info:
         second_connection.commit()
-    assert kinds(info.value, second_connection) == {"lost"}
+    assert categories(info.value, second_connection) == {"lost"}
     job.refresh_from_db()
     assert job.priority == 0
 
 
 @transactional
-def test_connection_that_was_killed_in_a_statement():
-    """Its client is told while it waits for the answer."""
+def test_connection_killed_during_statement():
+    """The client gets the error while it's waiting for the result."""
     skip_unless(not is_vendor("sqlite"), "a file has no connection to lose")
     sleep = "SELECT pg_sleep(300)" if is_vendor("postgresql") else "SELECT SLEEP(300)"
     running = {
@@ -390,7 +394,7 @@ def test_connection_that_was_killed_in_a_statement():
 
         def wait():
             with pytest.raises(DatabaseError) as info:
-                run(sleep, of=victim)
+                run(sleep, conn=victim)
             return info.value
 
         victim.inc_thread_sharing()
@@ -398,7 +402,7 @@ def test_connection_that_was_killed_in_a_statement():
             eventually(lambda: run(running, [sleep]))
             kill(pid)
             error = waiting.result()
-        assert kinds(error, victim) == {"lost"}
+        assert categories(error, victim) == {"lost"}
 
 
 @transactional
@@ -410,19 +414,19 @@ def test_connection_that_was_killed_in_a_statement():
         ("transaction_timeout", "BEGIN"),
     ],
 )
-def test_connection_that_the_server_ended_by_a_limit(second_connection, limit, begin):
+def test_connection_ended_by_server_timeout(second_connection, limit, begin):
     skip_unless(is_vendor("postgresql"), "it has these limits")
     known = run("SELECT 1 FROM pg_settings WHERE name = %s", [limit])
     skip_unless(known, "a newer server has it")
     pid = server_id(second_connection)
-    left = "SELECT 1 FROM pg_stat_activity WHERE pid = %s"
-    # By any of these statements: the server may be quicker than the next one.
+    session_sql = "SELECT 1 FROM pg_stat_activity WHERE pid = %s"
+    # Any of these statements may raise, depending on when the server ends the session.
     with pytest.raises(DatabaseError) as info:
-        run(begin, of=second_connection)
-        run(f"SET {limit} = '1ms'", of=second_connection)
-        eventually(lambda: not run(left, [pid]))
-        run("SELECT 1", of=second_connection)
-    assert kinds(info.value, second_connection) == {"lost"}
+        run(begin, conn=second_connection)
+        run(f"SET {limit} = '1ms'", conn=second_connection)
+        eventually(lambda: not run(session_sql, [pid]))
+        run("SELECT 1", conn=second_connection)
+    assert categories(info.value, second_connection) == {"lost"}
 
 
 @pytest.mark.parametrize("code", ["57P01", "57P04", "57P05", "25P03", "25P04", "XX000"])
@@ -430,49 +434,49 @@ def test_connection_that_the_server_ended_by_a_limit(second_connection, limit, b
     ("severity", "expected"),
     [("FATAL", {"lost"}), ("PANIC", {"lost"}), ("ERROR", set())],
 )
-def test_last_words_of_a_server(code, severity, expected):
-    """As the driver reads them, if it still can: it may find the line broken before."""
+def test_fatal_severity_means_lost_connection(code, severity, expected):
+    """The error is built manually, since the driver may see the disconnect before the message."""
     skip_unless(is_vendor("postgresql"), "others have no severity")
     from psycopg import errors, pq
 
-    told = dict.fromkeys(pq.DiagnosticField)
-    told[pq.DiagnosticField.SQLSTATE] = code.encode()
-    told[pq.DiagnosticField.SEVERITY_NONLOCALIZED] = severity.encode()
+    diagnostics = dict.fromkeys(pq.DiagnosticField)
+    diagnostics[pq.DiagnosticField.SQLSTATE] = code.encode()
+    diagnostics[pq.DiagnosticField.SEVERITY_NONLOCALIZED] = severity.encode()
     error = OperationalError("as the test asked")
-    error.__cause__ = errors.lookup(code)("as the test asked", info=told)
-    assert kinds(error) == expected
+    error.__cause__ = errors.lookup(code)("as the test asked", info=diagnostics)
+    assert categories(error) == expected
 
 
 @transactional
-def test_server_that_is_not_there():
-    """No server listens: told as a lost connection, so that workers wait for the server."""
+def test_unreachable_server():
+    """A refused connection counts as a lost one, so that workers wait for the server."""
     skip_unless(not is_vendor("sqlite"), "a file has no server")
     with new_connection() as nowhere:
         nowhere.settings_dict = {**nowhere.settings_dict, "PORT": "1"}
         with pytest.raises(DatabaseError) as info:
-            run("SELECT 1", of=nowhere)
-        assert kinds(info.value, nowhere) == {"lost"}
+            run("SELECT 1", conn=nowhere)
+        assert categories(info.value, nowhere) == {"lost"}
 
 
 @transactional
-def test_connection_that_was_closed_beneath():
-    """The driver's own object is closed, as after a fork gone wrong."""
+def test_closed_driver_connection():
+    """The driver's connection is closed behind Django's back, as after a bad fork."""
     with new_connection() as closed:
-        run("SELECT 1", of=closed)
+        run("SELECT 1", conn=closed)
         closed.connection.close()
         with pytest.raises(Exception) as info:
-            run("SELECT 1", of=closed)
-        assert "passing" not in kinds(info.value, closed)
+            run("SELECT 1", conn=closed)
+        assert "passing" not in categories(info.value, closed)
         if not is_vendor("sqlite"):
-            assert kinds(info.value, closed) == {"lost"}
+            assert categories(info.value, closed) == {"lost"}
         closed.connection = None
 
 
-# --- Running again
+# --- Retrying
 
 
-class Calls:
-    """A function that raises each of `errors` in turn, then returns "done"."""
+class FlakyCallable:
+    """A callable that raises each of `errors` in turn, then returns "done"."""
 
     def __init__(self, *errors):
         self.errors = list(errors)
@@ -486,8 +490,8 @@ class Calls:
 
 
 @transactional
-def test_rerun_gets_through_what_passes():
-    calls = Calls(deadlock(), deadlock(), deadlock())
+def test_retry_succeeds_after_transient_errors():
+    calls = FlakyCallable(deadlock(), deadlock(), deadlock())
     assert db.retry_transient("default", DEADLINE, calls) == "done"
     assert calls.count == 4
 
@@ -496,8 +500,8 @@ def test_rerun_gets_through_what_passes():
 @pytest.mark.parametrize(
     "error", [IntegrityError("locked"), ValueError("database is locked")]
 )
-def test_rerun_raises_others_at_once(error):
-    calls = Calls(error)
+def test_retry_raises_other_errors_immediately(error):
+    calls = FlakyCallable(error)
     with pytest.raises(type(error)) as info:
         db.retry_transient("default", DEADLINE, calls)
     assert info.value is error
@@ -505,8 +509,8 @@ def test_rerun_raises_others_at_once(error):
 
 
 @transactional
-def test_rerun_ends():
-    """By seconds, not by the number of calls; the last error is raised as it was."""
+def test_retry_stops_after_time_limit():
+    """Retries are limited by time, not by count, and the last error is re-raised."""
     last = []
 
     def never():
@@ -517,24 +521,24 @@ def test_rerun_ends():
         db.retry_transient("default", 0.2, never)
     assert info.value is last[-1]
     assert len(last) > 1
-    calls = Calls(deadlock())
+    calls = FlakyCallable(deadlock())
     with pytest.raises(OperationalError):
         db.retry_transient("default", 0, calls)
     assert calls.count == 1
 
 
-def test_rerun_leaves_a_callers_transaction_alone():
-    """What the database has rolled back there was more than this call's."""
+def test_no_retry_inside_caller_transaction():
+    """The database has rolled back more than this call, so it can't be retried alone."""
     assert connections["default"].in_atomic_block
-    calls = Calls(deadlock())
+    calls = FlakyCallable(deadlock())
     with pytest.raises(OperationalError):
         db.retry_transient("default", DEADLINE, calls)
     assert calls.count == 1
 
 
 @transactional
-def test_rerun_leaves_a_transaction_without_autocommit_alone():
-    calls = Calls(deadlock())
+def test_no_retry_with_autocommit_off():
+    calls = FlakyCallable(deadlock())
     transaction.set_autocommit(False)
     try:
         assert in_transaction(connections["default"])
@@ -548,9 +552,9 @@ def test_rerun_leaves_a_transaction_without_autocommit_alone():
 
 
 @transactional
-def test_rerun_asks_what_is_worth_it():
-    """The caller may say which errors are worth another call."""
-    calls = Calls(connection_lost(), connection_lost())
+def test_retry_if_uses_custom_predicate():
+    """The caller can decide which errors are retried."""
+    calls = FlakyCallable(connection_lost(), connection_lost())
     done = retry_if(lambda error, connection: True, "default", DEADLINE, calls)
     assert done == "done"
     assert calls.count == 3
@@ -572,10 +576,10 @@ def test_rerun_asks_what_is_worth_it():
     ],
 )
 def test_psycopg2_has_the_sqlstate_in_pgcode(code, severity, expected):
-    """The error is built by hand, since the tests run with psycopg 3."""
+    """The error is built manually, since the tests run with psycopg 3."""
     cause = Exception()
     cause.pgcode = code
     cause.diag = SimpleNamespace(severity_nonlocalized=severity)
     error = OperationalError()
     error.__cause__ = cause
-    assert kinds(error) == expected
+    assert categories(error) == expected

@@ -1,4 +1,4 @@
-"""Whether an error comes of an outage of the jobs' server."""
+"""Tests for detecting that an error was caused by an outage of the job database."""
 
 import pytest
 from django.db import Error, connection, transaction
@@ -7,14 +7,14 @@ from django_leasequeue import db
 from tests.support.helpers import new_connection
 
 
-def caught(call, *args):
+def capture_error(call, *args):
     with pytest.raises(Error) as info, transaction.atomic():
         call(*args)
     return info.value
 
 
 def wrapped(error):
-    """Return what a task might raise instead: from another's context, in a group."""
+    """Return the error as a task might wrap it: as the context of an error in a group."""
     try:
         try:
             raise error
@@ -25,31 +25,33 @@ def wrapped(error):
 
 
 @pytest.fixture
-def refused(monkeypatch):
-    """The error of a server that is not there."""
+def connection_refused_error(monkeypatch):
+    """Return the error raised by connecting to a server that isn't listening."""
     if connection.vendor == "sqlite":
         pytest.skip("a file refuses no connection")
     with new_connection() as other:
         other.settings_dict.update(HOST="127.0.0.1", PORT="1")
-        return caught(other.ensure_connection)
+        return capture_error(other.ensure_connection)
 
 
-def test_only_that_of_the_same_server_counts(refused, monkeypatch):
-    for error in (refused, wrapped(refused)):
+def test_only_error_from_same_server_counts_as_outage(
+    connection_refused_error, monkeypatch
+):
+    for error in (connection_refused_error, wrapped(connection_refused_error)):
         assert not db.comes_of_outage(error, "default")
     monkeypatch.setitem(connection.settings_dict, "HOST", "127.0.0.1")
     monkeypatch.setitem(connection.settings_dict, "PORT", "1")
-    for error in (refused, wrapped(refused)):
+    for error in (connection_refused_error, wrapped(connection_refused_error)):
         assert db.comes_of_outage(error, "default")
 
 
-def test_a_fault_of_the_tasks_own_does_not():
+def test_task_own_database_error_is_not_outage():
     with connection.cursor() as cursor:
         cursor.execute("SELECT 1")
     for error in (
-        caught(cursor.execute, "SELECT 1"),  # it is closed
-        caught(connection.cursor().execute, "SELECT nonsense"),
-        # The task alone says so.
+        capture_error(cursor.execute, "SELECT 1"),  # closed cursor
+        capture_error(connection.cursor().execute, "SELECT nonsense"),
+        # The message suggests an outage, but the task raised this error itself.
         Error("server closed the connection unexpectedly"),
     ):
         assert not db.comes_of_outage(error, "default")

@@ -1,4 +1,4 @@
-"""What happened to a job by hand or by accident: what its row keeps of it."""
+"""Tests for the events a job's row records for manual actions and interruptions."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -16,8 +16,8 @@ pytestmark = pytest.mark.django_db(transaction=True)
 NOON = datetime(2026, 7, 1, 12, tzinfo=UTC)
 
 
-def events_of(job):
-    """Return the events of a job, without their times, which are near its newest."""
+def get_events(job):
+    """Return the job's events without their timestamps, after checking that those are recent."""
     found = events.read(row(job)["events"])
     for event in found:
         at = datetime.fromisoformat(event.pop("at"))
@@ -25,61 +25,61 @@ def events_of(job):
     return found
 
 
-def chosen(*jobs):
+def queryset_for(*jobs):
     return Job.objects.filter(pk__in=[job.pk for job in jobs])
 
 
-def test_nothing_for_a_job_that_simply_runs():
-    """Claim and settle write none."""
+def test_ordinary_run_records_no_events():
+    """Neither claiming nor settling a job writes an event."""
     job = JobFactory()
-    [held] = claim()
-    Job.objects.settle([(held, Succeeded("1"))])
+    [claimed] = claim()
+    Job.objects.settle([(claimed, Succeeded("1"))])
     assert row(job)["events"] is None
 
 
-def test_a_cancel():
-    """Of those that wait, and of those that run; with who did it, if that is known."""
+def test_cancel_records_event():
+    """Cancelling a pending or running job records an event, with the actor if known."""
     waiting, running = JobFactory(), JobFactory(leased=True)
     with dispatched_by("admin: ann"):
-        chosen(waiting, running).cancel()
-    assert events_of(waiting) == [{"kind": "cancelled", "by": "admin: ann"}]
-    assert events_of(running) == [{"kind": "cancel_requested", "by": "admin: ann"}]
+        queryset_for(waiting, running).cancel()
+    assert get_events(waiting) == [{"kind": "cancelled", "by": "admin: ann"}]
+    assert get_events(running) == [{"kind": "cancel_requested", "by": "admin: ann"}]
     unknown = JobFactory()
     unknown.cancel()
-    assert events_of(unknown) == [{"kind": "cancelled"}]
+    assert get_events(unknown) == [{"kind": "cancelled"}]
 
 
-def test_a_cancel_that_finds_the_job_back_in_its_queue():
-    """It was running when it was looked at."""
+def test_cancel_request_for_requeued_job_records_cancelled():
+    """The job was running when cancel() read it, but is pending again."""
     job = JobFactory()
     cancel._ask(Job.objects.all(), [job.pk])
-    assert events_of(job) == [{"kind": "cancelled"}]
+    assert get_events(job) == [{"kind": "cancelled"}]
 
 
-def test_a_retry_by_hand():
-    """Again and again, the oldest first; one that has to get its dedup id back as well."""
+def test_manual_retry_records_event():
+    """Events accumulate oldest first, also for a job that must retake its dedup id."""
     jobs = [JobFactory(failed=True), JobFactory(failed=True, released_dedup_id="k")]
     with dispatched_by("ann"):
-        chosen(*jobs).retry()
-    chosen(*jobs).cancel()
-    chosen(*jobs).retry()
-    assert events_of(jobs[0]) == [
+        queryset_for(*jobs).retry()
+    queryset_for(*jobs).cancel()
+    queryset_for(*jobs).retry()
+    assert get_events(jobs[0]) == [
         {"kind": "retried", "by": "ann"},
         {"kind": "cancelled"},
         {"kind": "retried"},
     ]
-    assert events_of(jobs[1]) == events_of(jobs[0])
+    assert get_events(jobs[1]) == get_events(jobs[0])
 
 
-def test_run_now():
+def test_run_now_records_event():
     job = JobFactory(scheduled=True)
     with dispatched_by("ann"):
-        chosen(job).run_now()
-    assert events_of(job) == [{"kind": "made_due", "by": "ann"}]
+        queryset_for(job).run_now()
+    assert get_events(job) == [{"kind": "made_due", "by": "ann"}]
 
 
-def test_superseded():
-    """The event names the newest job of the key."""
+def test_superseded_job_records_event():
+    """The event refers to the newest job with the same concurrency key."""
     concurrency = Concurrency("doc:{number}", supersedes=True)
     with temporary_task(
         lambda number: number, name="newest", concurrency=concurrency
@@ -87,47 +87,50 @@ def test_superseded():
         first, _ = task.dispatch(1)
         last, _ = task.dispatch(1)
         several = Job.objects.dispatch_many([task.spec(n) for n in (2, 2, 3, 3)])
-    assert events_of(first) == [{"kind": "superseded", "job": last.pk}]
-    assert events_of(last) == []
+    assert get_events(first) == [{"kind": "superseded", "job": last.pk}]
+    assert get_events(last) == []
     for older, newer in (several[:2], several[2:]):
-        assert events_of(older.job) == [{"kind": "superseded", "job": newer.job.pk}]
+        assert get_events(older.job) == [{"kind": "superseded", "job": newer.job.pk}]
 
 
-def test_given_back():
-    """Why, by whom, and since when that one had it; all of a token in one statement."""
+def test_release_records_event():
+    """Each released job records the reason, the worker and when the run started."""
     jobs = JobFactory.create_batch(2)
-    held = claim()
-    Job.objects.release(held[0].token, why=events.WORKER_STOPS)
+    claimed = claim()
+    Job.objects.release(claimed[0].token, why=events.WORKER_STOPS)
     since = row(jobs[0])["last_attempted_at"].isoformat()
-    told = {"worker": held[0].worker, "started_at": since, "why": "worker_stops"}
-    assert [events_of(job) for job in jobs] == [[{"kind": "released", **told}]] * 2
+    expected = {"worker": claimed[0].worker, "started_at": since, "why": "worker_stops"}
+    assert [get_events(job) for job in jobs] == [[{"kind": "released", **expected}]] * 2
 
 
-def test_given_back_from_a_claim_of_several_priorities():
-    """Each since its own part of the claim: another time would read like another claim."""
+def test_release_records_start_time_per_priority():
+    """Each event has its own job's claim time.
+
+    A claim is split by priority, and a different time would look like a separate claim.
+    """
     jobs = [JobFactory(priority=priority) for priority in (0, 1)]
     Job.objects.release(claim()[0].token, why=events.WORKER_STOPS)
     for job in jobs:
-        [event] = events_of(job)
+        [event] = get_events(job)
         assert event["started_at"] == row(job)["last_attempted_at"].isoformat()
 
 
-def test_taken_from_its_worker():
+def test_force_release_records_event():
     jobs = JobFactory(leased=True), JobFactory(leased=True, rerun=True)
     with dispatched_by("ann"):
-        chosen(*jobs).force_release()
-    told = {"kind": "released", "by": "ann", "why": "by_hand"}
-    assert [events_of(job) for job in jobs] == [[told], [told]]
+        queryset_for(*jobs).force_release()
+    expected = {"kind": "released", "by": "ann", "why": "by_hand"}
+    assert [get_events(job) for job in jobs] == [[expected], [expected]]
 
 
-def test_what_had_not_started_is_given_back_in_silence():
+def test_releasing_unstarted_job_records_no_event():
     job = JobFactory()
     Job.objects.release(claim()[0].token)
     assert row(job)["events"] is None
 
 
-def test_a_death_stands_among_the_errors_alone():
-    """With when the run had begun."""
+def test_worker_death_is_recorded_only_in_errors():
+    """The error entry includes the time at which the run started."""
     job = JobFactory()
     Job.objects.release(claim()[0].token, death="killed by SIGKILL", why="x")
     assert row(job)["events"] is None
@@ -142,23 +145,23 @@ def test_a_death_stands_among_the_errors_alone():
         (Released(why="worker_stops"), "worker_stops"),
     ],
 )
-def test_a_run_that_was_cut_short(outcome, why):
+def test_interrupted_run_records_released_event(outcome, why):
     job = JobFactory()
-    [held] = claim()
-    Job.objects.settle([(held, outcome)])
-    told = {"worker": held.worker, "why": why}
-    assert events_of(job) == [{"kind": "released", **told}]
-    [held] = claim()
-    Job.objects.settle([(held, Released())])
-    assert len(events_of(job)) == 1
+    [claimed] = claim()
+    Job.objects.settle([(claimed, outcome)])
+    expected = {"worker": claimed.worker, "why": why}
+    assert get_events(job) == [{"kind": "released", **expected}]
+    [claimed] = claim()
+    Job.objects.settle([(claimed, Released())])
+    assert len(get_events(job)) == 1
 
 
-def test_the_newest_are_kept():
-    """Within bounds, whatever the texts and their number; a piece of the oldest is passed over."""
+def test_only_newest_events_are_kept():
+    """The events column has a maximum length, and a truncated oldest event is skipped."""
     job = JobFactory(scheduled=True)
     for number in range(60):
-        noted = events.event("made_due", NOON, by=f"é {number:02}" + "x" * 60)
-        chosen(job).update(**noted)
+        event_fields = events.event("made_due", NOON, by=f"é {number:02}" + "x" * 60)
+        queryset_for(job).update(**event_fields)
     text = row(job)["events"]
     assert len(text) == events.LONGEST and not text.startswith("{")
     found = events.read(text)
@@ -169,12 +172,14 @@ def test_the_newest_are_kept():
 @pytest.mark.parametrize(
     "text", ["", "{", "null\n7\n[]\n{}", '{"kind": 7}', "[" * 9999]
 )
-def test_what_other_code_wrote(text):
+def test_malformed_events_are_ignored(text):
     assert events.read(text) == [] == events.read(None)
 
 
-def test_django_compiles_no_expression_for_each_job_of_an_update():
-    """That would take most of the time of short jobs that report progress."""
+def test_expression_count_is_independent_of_job_count():
+    """Compiling an expression per job would dominate the time of short jobs that report
+    progress.
+    """
     few, many = (
         expressions.text_by_key({pk: str(pk) for pk in range(n)}) for n in (2, 200)
     )

@@ -1,4 +1,4 @@
-"""Each verb against each state: it makes the moves of states.TRANSITIONS and no others."""
+"""Tests that each operation makes only the transitions in states.TRANSITIONS."""
 
 import contextlib
 import datetime as dt
@@ -27,8 +27,8 @@ TOKEN = uuid.UUID(int=7)
 MINUTE = dt.timedelta(minutes=1)
 ERROR = {"message": "as asked"}
 
-# What a job may be, with the state that this is.
-JOBS = {
+# Maps each job variant to (its status, its factory arguments).
+JOB_VARIANTS = {
     "due": (Status.PENDING, {}),
     "delayed": (Status.PENDING, {"scheduled": True}),
     "blocked": (Status.PENDING, {"blocked": True}),
@@ -54,8 +54,8 @@ JOBS = {
 }
 
 
-def held(job):
-    """The job as the worker of TOKEN knows it, rightly or not."""
+def as_claimed_job(job):
+    """Return the job as claimed with TOKEN, whether or not that token really holds it."""
     return ClaimedJob(
         id=job.pk,
         queue=job.queue,
@@ -79,8 +79,10 @@ def held(job):
     )
 
 
-def settling(outcome):
-    return lambda jobs: Job.objects.settle([(held(job), outcome) for job in jobs])
+def settle_with(outcome):
+    return lambda jobs: Job.objects.settle(
+        [(as_claimed_job(job), outcome) for job in jobs]
+    )
 
 
 def prune_all(jobs):
@@ -90,13 +92,13 @@ def prune_all(jobs):
 
 def record_steps(jobs):
     for job in jobs:
-        # Most of them are of no worker that asks.
+        # TOKEN holds only some of these jobs. The others raise JobRunAborted.
         with contextlib.suppress(JobRunAborted):
-            Job.objects.record_step(held(job), "a", "1", 0.1, first=True)
+            Job.objects.record_step(as_claimed_job(job), "a", "1", 0.1, first=True)
 
 
-# Each way to use a verb on jobs, under the verb's name.
-USES = {
+# Maps each operation's name to the different ways of calling it on a list of jobs.
+OPERATIONS = {
     "claim": [
         lambda jobs: claim(),
         lambda jobs: [
@@ -112,17 +114,19 @@ USES = {
     ],
     "run_now": [lambda jobs: Job.objects.filter(pk__in=ids(jobs)).run_now()],
     "progress": [
-        lambda jobs: [Job.objects.progress(held(job), '{"done":1}') for job in jobs]
+        lambda jobs: [
+            Job.objects.progress(as_claimed_job(job), '{"done":1}') for job in jobs
+        ]
     ],
     "step": [record_steps],
     "renew": [lambda jobs: Job.objects.renew(TOKEN)],
     "settle": [
-        settling(Succeeded("3")),
-        settling(Failed(ERROR)),
-        settling(RetryLater(MINUTE, ERROR)),
-        settling(Snoozed(MINUTE)),
-        settling(Cancelled()),
-        settling(Released()),
+        settle_with(Succeeded("3")),
+        settle_with(Failed(ERROR)),
+        settle_with(RetryLater(MINUTE, ERROR)),
+        settle_with(Snoozed(MINUTE)),
+        settle_with(Cancelled()),
+        settle_with(Released()),
     ],
     "force_release": [
         lambda jobs: Job.objects.filter(pk__in=ids(jobs)).force_release()
@@ -134,46 +138,50 @@ USES = {
         lambda jobs: Job.objects.release(TOKEN, ids=ids(jobs)),
     ],
 }
-each = pytest.mark.parametrize(
+for_each_operation = pytest.mark.parametrize(
     "verb, number",
-    [(verb, number) for verb, uses in USES.items() for number in range(len(uses))],
+    [
+        (verb, number)
+        for verb, uses in OPERATIONS.items()
+        for number in range(len(uses))
+    ],
 )
 
 
-class Jobs:
-    """One job of every kind, held by the token where it runs at all."""
+class JobVariants:
+    """A set of jobs with one of each variant. The running ones are held by `token`."""
 
     def __init__(self, token=TOKEN):
-        self.by_kind = {kind: self._make(kind, token) for kind in JOBS}
+        self.by_kind = {kind: self._make(kind, token) for kind in JOB_VARIANTS}
 
     def _make(self, kind, token):
-        status, traits = JOBS[kind]
+        status, traits = JOB_VARIANTS[kind]
         tokens = {"processing_token": token} if status == Status.RUNNING else {}
         return JobFactory(**traits, **tokens)
 
-    def look(self):
+    def snapshot(self):
         rows = table()
         return {kind: rows.get(job.pk) for kind, job in self.by_kind.items()}
 
     def use(self, verb, number):
-        """Use the verb on all, and return {kind: its row before, and after}."""
-        before = self.look()
-        USES[verb][number](self.by_kind.values())
-        after = self.look()
+        """Apply the operation to all jobs and return {variant: (row before, row after)}."""
+        before = self.snapshot()
+        OPERATIONS[verb][number](self.by_kind.values())
+        after = self.snapshot()
         return {kind: (before[kind], after[kind]) for kind in before}
 
 
-def test_every_verb_and_state_is_driven():
-    """A verb or state that is added is driven here too."""
-    assert set(USES) == set(TRANSITIONS)
-    assert {status for status, _ in JOBS.values()} == {*Status}
+def test_every_operation_and_status_is_covered():
+    """A newly added operation or status must be added to these tests too."""
+    assert set(OPERATIONS) == set(TRANSITIONS)
+    assert {status for status, _ in JOB_VARIANTS.values()} == {*Status}
 
 
-@each
-def test_edge(verb, number):
-    """From a state that is not the verb's nothing of the row changes; else it goes where it may."""
+@for_each_operation
+def test_operation_makes_only_allowed_transitions(verb, number):
+    """A row is unchanged unless it has a source status, and ends in a target status."""
     starts, ends = TRANSITIONS[verb]
-    for kind, (before, after) in Jobs().use(verb, number).items():
+    for kind, (before, after) in JobVariants().use(verb, number).items():
         if before["status"] not in starts:
             assert after == before, kind
         if after is None:
@@ -182,10 +190,10 @@ def test_edge(verb, number):
             assert after["status"] in ends, kind
 
 
-@each
-def test_no_verb_acts_twice(verb, number):
-    """What a verb has done once it does not do again; only renew may move the lease."""
-    jobs = Jobs()
+@for_each_operation
+def test_operations_are_idempotent(verb, number):
+    """Repeating an operation changes nothing, except that renew may extend the lease."""
+    jobs = JobVariants()
     jobs.use(verb, number)
     for kind, (before, after) in jobs.use(verb, number).items():
         if verb == "renew":
@@ -194,7 +202,7 @@ def test_no_verb_acts_twice(verb, number):
         assert after == before, kind
 
 
-ASK_FOR_NONE = {
+TOKENLESS_OPERATIONS = {
     *("claim", "cancel", "prune", "retry", "run_now", "change"),
     *("force_release", "remove"),
 }
@@ -204,19 +212,19 @@ ASK_FOR_NONE = {
     "verb, number",
     [
         (verb, number)
-        for verb, uses in USES.items()
+        for verb, uses in OPERATIONS.items()
         for number in range(len(uses))
-        if verb not in ASK_FOR_NONE
+        if verb not in TOKENLESS_OPERATIONS
     ],
 )
-def test_another_token_changes_nothing(verb, number):
-    """What a worker does it does by its token alone."""
-    for kind, (before, after) in Jobs(uuid.uuid4()).use(verb, number).items():
+def test_other_token_changes_nothing(verb, number):
+    """A worker's operations affect only the jobs that its token holds."""
+    for kind, (before, after) in JobVariants(uuid.uuid4()).use(verb, number).items():
         assert after == before, kind
 
 
-# What each kind of job becomes; what is not named here stays as it is.
-BECOMES = {
+# Each variant's status after each operation. Variants that aren't listed keep their status.
+EXPECTED_STATUSES = {
     "claim": {
         "due": "running",
         "lease past": "running",
@@ -249,12 +257,12 @@ BECOMES = {
 }
 
 
-@pytest.mark.parametrize("verb", BECOMES)
-def test_where_it_goes(verb):
-    """The moves that do happen, one by one."""
-    for kind, (before, after) in Jobs().use(verb, 0).items():
-        found = after and after["status"]
-        assert found == BECOMES[verb].get(kind, before["status"]), kind
+@pytest.mark.parametrize("verb", EXPECTED_STATUSES)
+def test_resulting_statuses(verb):
+    """Each operation makes exactly the expected status changes."""
+    for kind, (before, after) in JobVariants().use(verb, 0).items():
+        actual = after and after["status"]
+        assert actual == EXPECTED_STATUSES[verb].get(kind, before["status"]), kind
 
 
 @pytest.mark.parametrize(
@@ -263,15 +271,15 @@ def test_where_it_goes(verb):
         enumerate(["succeeded", "failed", "pending", "pending", "cancelled", "pending"])
     ),
 )
-def test_where_settle_leads(number, status):
-    """An outcome decides, unless another run or a cancel was asked for."""
-    found = {
+def test_resulting_statuses_of_settle(number, status):
+    """The outcome determines the status, unless a rerun or a cancel was requested."""
+    actual = {
         kind: after["status"]
-        for kind, (before, after) in Jobs().use("settle", number).items()
+        for kind, (before, after) in JobVariants().use("settle", number).items()
         if after != before
     }
     stopped = "succeeded" if status == "succeeded" else "cancelled"
-    assert found == {
+    assert actual == {
         "held": status,
         "asked to rerun": "pending",
         "asked to stop": stopped,

@@ -1,4 +1,4 @@
-"""worker.executor: jobs are run in threads and coroutines, and their outcomes stored."""
+"""Tests that the executor runs jobs in threads and coroutines and stores outcomes."""
 
 import logging
 import threading
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.fixture(autouse=True)
-def known():
+def register_worker_tasks():
     with with_worker_tasks():
         yield
 
@@ -45,7 +45,7 @@ def working():
     working.executor.close(60, 0)
 
 
-def test_both_kinds_of_tasks_are_run_and_free_their_places(working):
+def test_sync_and_async_jobs_run_and_free_capacity(working):
     assert working.executor.free == 1
     sync = tasks.add.dispatch(1, 1).job
     soon = worker_tasks.add_soon.dispatch(1, 2).job
@@ -56,7 +56,7 @@ def test_both_kinds_of_tasks_are_run_and_free_their_places(working):
     assert len(working.running) == 0
 
 
-def test_an_end_wakes_the_loop_once_if_it_makes_room(announcement):
+def test_finished_job_wakes_loop_once_if_it_frees_capacity(announcement):
     working = Working(async_tasks=2)
     worker_tasks.say_then_wait.dispatch(announcement.path)
     working.start_all()
@@ -68,13 +68,13 @@ def test_an_end_wakes_the_loop_once_if_it_makes_room(announcement):
         assert working.word(job) == "succeeded"
         eventually(lambda number=number: len(working.wakes) == number)
     assert working.executor.abandon(give_back=True) == 1
-    # The last one wakes it for those who wait for nothing to be left.
+    # The last job wakes the loop too, since a drain or a shutdown waits for all jobs to end.
     eventually(lambda: len(working.wakes) == 4)
     assert len(working.running) == 0
     working.executor.close(60, 1)
 
 
-def test_after_a_stop_was_asked_for_no_job_starts(working, announcement):
+def test_no_job_starts_after_stop_request(working, announcement):
     job = tasks.add.dispatch(1, 1).job
     working.stop.request(Level.GRACEFUL, "the test says so")
     working.start_all()
@@ -82,8 +82,8 @@ def test_after_a_stop_was_asked_for_no_job_starts(working, announcement):
     assert (row(job)["status"], row(job)["attempts"]) == (Status.PENDING, 0)
 
 
-def test_while_the_database_is_out_of_reach_no_job_starts(working, announcement):
-    """What was claimed ahead is given back, uncounted, when the database takes it."""
+def test_no_job_starts_while_database_is_unreachable(working, announcement):
+    """Prefetched jobs are released without using an attempt, once the database allows it."""
     first = tasks.announce_then_wait.dispatch(announcement.path).job
     others = [tasks.add.dispatch(1, 1).job, worker_tasks.add_soon.dispatch(1, 1).job]
     working.start_all()
@@ -108,10 +108,8 @@ def test_while_the_database_is_out_of_reach_no_job_starts(working, announcement)
 @pytest.mark.parametrize(
     "ending", ["commits", "looks", "looks, rolls back", "is atomic"]
 )
-def test_a_run_that_locks_its_job_past_the_lease_keeps_it(
-    working, announcement, ending
-):
-    """Neither can its supervisor renew the lease then, nor another worker take the job."""
+def test_run_that_locks_own_job_past_lease_keeps_it(working, announcement, ending):
+    """While the row is locked, neither a renewal nor another worker can change it."""
     task = worker_tasks.lock_own_job
     if ending == "is atomic":
         if connection.vendor == "sqlite":
@@ -133,14 +131,15 @@ def test_a_run_that_locks_its_job_past_the_lease_keeps_it(
     announcement.release()
     assert working.word(job) == "succeeded"
     assert (row(job)["claims"], row(job)["recoveries"]) == (1, 0)
-    # On SQLite the leases of other running jobs could not be renewed, either.
+    # On SQLite the lock also blocked the renewal of other running jobs, so their leases
+    # are extended too.
     expired = {gone.pk} if connection.vendor == "sqlite" else {gone.pk, beside.pk}
     assert set(Job.objects.expired().values_list("pk", flat=True)) == expired
 
 
 @pytest.mark.skipif(connection.vendor != "sqlite", reason="There rows are locked")
-def test_a_run_whose_statement_lasts_past_the_lease_keeps_it(working, announcement):
-    """It is a transaction of its own, which keeps all others from writing."""
+def test_run_whose_statement_outlasts_lease_keeps_job(working, announcement):
+    """On SQLite a single statement is a transaction that blocks all other writers."""
     Effect.objects.create(name="kept")
     job = worker_tasks.write_in_one_statement.dispatch(announcement.path).job
     working.start_all()
@@ -156,10 +155,8 @@ def test_a_run_whose_statement_lasts_past_the_lease_keeps_it(working, announceme
     assert (row(job)["claims"], row(job)["recoveries"]) == (1, 0)
 
 
-def test_a_run_knows_after_a_pause_that_another_worker_has_its_job(
-    working, announcement
-):
-    """Before its supervisor can say so: the machine or the process may have stood still."""
+def test_run_detects_lost_lease_after_process_pause(working, announcement):
+    """After a pause of the process or machine, the run checks before the supervisor reports."""
     job = worker_tasks.lock_own_job.dispatch(announcement.path, "commits").job
     working.start_all()
     announcement.wait()
@@ -174,8 +171,8 @@ def test_a_run_knows_after_a_pause_that_another_worker_has_its_job(
     assert is_known
 
 
-def test_a_run_that_was_told_that_it_is_lost_renews_nothing(working, announcement):
-    """It may have left out what it no longer had to do."""
+def test_run_notified_of_lost_lease_does_not_renew(working, announcement):
+    """The task may have skipped work because it believed that the lease was lost."""
     job = worker_tasks.lock_own_job.dispatch(announcement.path, "commits").job
     working.start_all()
     announcement.wait()
@@ -190,9 +187,7 @@ def test_a_run_that_was_told_that_it_is_lost_renews_nothing(working, announcemen
     assert row(job)["status"] == Status.RUNNING
 
 
-def test_a_job_that_still_waits_for_a_thread_is_given_back_at_a_stop(
-    working, announcement
-):
+def test_job_waiting_for_thread_is_released_on_stop(working, announcement):
     first = tasks.announce_then_wait.dispatch(announcement.path).job
     second = tasks.add.dispatch(1, 1).job
     working.start_all()
@@ -204,10 +199,10 @@ def test_a_job_that_still_waits_for_a_thread_is_given_back_at_a_stop(
     assert working.word(second) == "given back"
 
 
-def test_quick_jobs_are_claimed_ahead_and_slow_ones_are_not(
+def test_fast_jobs_are_prefetched_and_slow_jobs_are_not(
     working, announcement, monkeypatch
 ):
-    # However slow this machine is.
+    # Make the jobs count as fast, however slow this machine is.
     monkeypatch.setattr(claimer, "HORIZON", 1e4)
     assert working.executor.room() == working.executor.free == 1
     for _ in range(10):
@@ -215,7 +210,7 @@ def test_quick_jobs_are_claimed_ahead_and_slow_ones_are_not(
         working.start_all()
         assert working.word(job) == "succeeded"
     eventually(lambda: working.executor.room() > 100)
-    # As long as the only thread has a job that takes its time, no other job would start soon.
+    # While the only thread runs a slow job, no prefetched job could start soon.
     monkeypatch.setattr(executor, "HORIZON", 0)
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     working.start_all()
@@ -226,8 +221,8 @@ def test_quick_jobs_are_claimed_ahead_and_slow_ones_are_not(
     eventually(lambda: working.executor.room() > 100)
 
 
-def test_a_job_keeps_its_line_of_the_board_until_its_outcome_is_stored(working):
-    """Else a death would not be counted for what ran and is not stored."""
+def test_job_keeps_shared_memory_entry_until_outcome_is_stored(working):
+    """Otherwise, a crash wouldn't count against a job that ran but has no stored outcome."""
     with paused(JobQuerySet, "settle") as pause:
         jobs = [tasks.add.dispatch(1, 1).job]
         working.start_all()
@@ -242,8 +237,8 @@ def test_a_job_keeps_its_line_of_the_board_until_its_outcome_is_stored(working):
     eventually(lambda: len(working.executor._lines) == working.executor._most_held)
 
 
-def test_nothing_is_claimed_while_too_much_is_not_stored(request):
-    """The supervisor says how much that is."""
+def test_no_claims_while_too_many_outcomes_are_unstored(request):
+    """The supervisor sets the limit on how many jobs a child may hold."""
     working = Working(most_held=options.LARGEST_CLAIM + 1)
     request.addfinalizer(lambda: working.executor.close(60, 0))
     with paused(JobQuerySet, "settle") as pause:
@@ -261,7 +256,7 @@ def test_nothing_is_claimed_while_too_much_is_not_stored(request):
 
 
 @pytest.mark.parametrize("given", [{"stop_after": 9}, {"suspects": "only"}])
-def test_what_is_counted_or_runs_alone_is_not_claimed_ahead(given):
+def test_no_prefetch_with_stop_after_or_suspect_jobs(given):
     working = Working(**given)
     for _ in range(10):
         job = tasks.add.dispatch(1, 1).job
@@ -273,25 +268,25 @@ def test_what_is_counted_or_runs_alone_is_not_claimed_ahead(given):
 
 
 @pytest.fixture
-def waiting(working, announcement):
-    """A job that waits for the only thread, and a function that lets its turn come."""
+def waiting_job(working, announcement):
+    """Return a job that waits for the only thread, and a function that frees the thread."""
     first = tasks.announce_then_wait.dispatch(announcement.path).job
     tasks.add.dispatch(1, 1)
     _, job = working.start_all()
     announcement.wait()
 
-    def go_on():
+    def free_thread():
         announcement.release()
         assert working.word(first) == "succeeded"
         eventually(lambda: working.executor.free == 1)
 
-    return job, go_on
+    return job, free_thread
 
 
-def test_a_job_that_does_not_start_soon_is_given_back(
-    working, waiting, started, monkeypatch
+def test_prefetched_job_is_released_if_it_does_not_start_soon(
+    working, waiting_job, started_job_ids, monkeypatch
 ):
-    job, go_on = waiting
+    job, free_thread = waiting_job
     monkeypatch.setattr(executor, "PATIENCE", 3600)
     working.executor.give_back_late()
     assert row(job)["status"] == Status.RUNNING
@@ -301,36 +296,36 @@ def test_a_job_that_does_not_start_soon_is_given_back(
     after = row(job)
     assert (after["status"], after["attempts"]) == (Status.PENDING, 0)
     assert after["recoveries"] == 0
-    go_on()
-    assert job.id not in started
+    free_thread()
+    assert job.id not in started_job_ids
 
 
-def test_a_job_that_was_cancelled_while_it_waited_is_not_called(
-    working, waiting, started
+def test_job_cancelled_while_waiting_for_thread_does_not_run(
+    working, waiting_job, started_job_ids
 ):
-    job, go_on = waiting
+    job, free_thread = waiting_job
     Job.objects.filter(pk=job.id).cancel()
     working.running.cancel(job.token, [job.id])
-    go_on()
+    free_thread()
     assert working.word(job) == "cancelled"
     assert row(job)["status"] == Status.CANCELLED
-    assert job.id not in started
+    assert job.id not in started_job_ids
 
 
-def test_a_job_whose_lease_ended_while_it_waited_is_not_called(
-    working, waiting, started
+def test_job_whose_lease_expired_while_waiting_does_not_run(
+    working, waiting_job, started_job_ids
 ):
-    job, go_on = waiting
+    job, free_thread = waiting_job
     end_leases(Job.objects.filter(pk=job.id))
     job.renewed_at -= job.lease
-    go_on()
+    free_thread()
     assert working.word(job) == "lost"
     assert row(job)["status"] == Status.RUNNING
-    assert job.id not in started
+    assert job.id not in started_job_ids
 
 
 @pytest.mark.parametrize("limit", [1, 3])
-def test_no_more_coroutines_run_at_once_than_there_are_places(limit, announcement):
+def test_async_tasks_option_limits_concurrent_coroutines(limit, announcement):
     working = Working(async_tasks=limit)
     for number in range(limit + 2):
         worker_tasks.say_then_wait.dispatch(announcement.path, f"{number}")
@@ -348,8 +343,8 @@ def test_no_more_coroutines_run_at_once_than_there_are_places(limit, announcemen
 
 
 @pytest.fixture
-def started():
-    """The jobs for which job_started was sent."""
+def started_job_ids():
+    """Yield the ids of the jobs for which job_started was sent."""
     jobs = []
 
     def note(sender, claimed, **kwargs):
@@ -360,17 +355,17 @@ def started():
     job_started.disconnect(note)
 
 
-async def soon(a, b):
+async def async_add(a, b):
     return a + b
 
 
 @pytest.mark.parametrize(
     ("function", "given"),
-    [(lambda a, b: a + b, {}), (soon, {}), (lambda a, b: a + b, {"atomic": True})],
+    [(lambda a, b: a + b, {}), (async_add, {}), (lambda a, b: a + b, {"atomic": True})],
     ids=["plain", "async", "atomic"],
 )
-def test_only_a_job_whose_task_is_called_is_said_to_start(
-    working, started, function, given, caplog
+def test_job_started_is_sent_only_if_task_is_called(
+    working, started_job_ids, function, given, caplog
 ):
     caplog.set_level(logging.INFO, "django_leasequeue.worker")
     with temporary_task(function, name="toy.add", **given) as task:
@@ -382,14 +377,16 @@ def test_only_a_job_whose_task_is_called_is_said_to_start(
             JobFactory(task="renamed.task"),
         ]
         working.start_all()
-        words = [working.word(job) for job in (good, *bad)]
-    assert words == ["succeeded", "failed", "failed", "failed", "to be retried"]
-    said = [r.job_id for r in caplog.records if r.getMessage().endswith(" starts")]
-    assert said == started == [good.pk]
+        outcomes = [working.word(job) for job in (good, *bad)]
+    assert outcomes == ["succeeded", "failed", "failed", "failed", "to be retried"]
+    logged_ids = [
+        r.job_id for r in caplog.records if r.getMessage().endswith(" starts")
+    ]
+    assert logged_ids == started_job_ids == [good.pk]
 
 
 @pytest.mark.parametrize("task", [tasks.add, worker_tasks.add_soon])
-def test_even_an_error_of_the_workers_own_ends_in_an_outcome(
+def test_internal_worker_error_still_produces_outcome(
     working, task, monkeypatch, caplog
 ):
     def broken(*_):
@@ -405,14 +402,14 @@ def test_even_an_error_of_the_workers_own_ends_in_an_outcome(
 
 
 @pytest.mark.parametrize("task", [tasks.add, worker_tasks.add_soon])
-def test_receivers_hear_of_the_start_and_spoil_nothing(working, task):
-    heard = []
+def test_job_started_receiver_error_does_not_affect_job(working, task):
+    calls = []
 
     def broken(**kwargs):
         raise ValueError("in a receiver")
 
     def sound(sender, claimed, **kwargs):
-        heard.append((sender, claimed.id, Job.objects.get(pk=claimed.id).status))
+        calls.append((sender, claimed.id, Job.objects.get(pk=claimed.id).status))
 
     job_started.connect(broken)
     job_started.connect(sound)
@@ -423,11 +420,11 @@ def test_receivers_hear_of_the_start_and_spoil_nothing(working, task):
     finally:
         job_started.disconnect(broken)
         job_started.disconnect(sound)
-    assert heard == [(Job, job.id, Status.RUNNING)]
+    assert calls == [(Job, job.id, Status.RUNNING)]
 
 
 @pytest.mark.parametrize("task", [tasks.add, worker_tasks.add_soon])
-def test_a_receiver_that_leaves_at_the_start_costs_no_run(working, task):
+def test_job_started_receiver_calling_exit_does_not_affect_job(working, task):
     def leave(**kwargs):
         raise SystemExit("a receiver had enough")
 
@@ -440,7 +437,7 @@ def test_a_receiver_that_leaves_at_the_start_costs_no_run(working, task):
         job_started.disconnect(leave)
 
 
-def test_an_abandoned_run_no_longer_says_anything(announcement):
+def test_abandoned_run_stores_no_outcome(announcement):
     working = Working()
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     working.start_all()
@@ -457,7 +454,7 @@ def test_an_abandoned_run_no_longer_says_anything(announcement):
     assert row(job)["attempts"] == 0
 
 
-def test_an_abandoned_atomic_run_no_longer_says_anything_either(monkeypatch):
+def test_abandoned_atomic_run_reports_no_outcome(monkeypatch):
     working = Working()
 
     def run_and_settle(*args, **kwargs):
@@ -472,7 +469,7 @@ def test_an_abandoned_atomic_run_no_longer_says_anything_either(monkeypatch):
     assert working.words == {}
 
 
-def test_abandoning_may_leave_the_giving_back_to_the_supervisor(announcement):
+def test_abandon_can_leave_release_to_supervisor(announcement):
     working = Working()
     for task in (tasks.announce_then_wait, worker_tasks.say_then_wait):
         task.dispatch(announcement.path)

@@ -1,4 +1,4 @@
-"""What the worker reports about a run is what became of its job."""
+"""Tests that the outcome a worker reports matches what happened to the job."""
 
 import logging
 import threading
@@ -28,13 +28,15 @@ from tests.support.workers import options
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def warnings_of(caplog):
+def logged_warnings(caplog):
     return [
-        one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING
+        record.getMessage()
+        for record in caplog.records
+        if record.levelno >= logging.WARNING
     ]
 
 
-# --- An atomic task that has committed has not lost its lease
+# --- An atomic task that has committed can't lose its lease
 
 
 @pytest.fixture
@@ -46,7 +48,7 @@ def working():
 
 @pytest.mark.parametrize("retention", [3600, 0])
 @pytest.mark.parametrize("held_in", ["_note_commit", "callback"])
-def test_no_loss_is_reported_after_the_commit(
+def test_no_lost_lease_is_reported_after_commit(
     working, retention, held_in, settings, caplog
 ):
     settings.LEASEQUEUE = {"RETENTION": retention}
@@ -68,17 +70,17 @@ def test_no_loss_is_reported_after_the_commit(
         task.dispatch()
         [job] = working.start_all()
         pause.wait()
-        # As the supervisor reports it, and as the clock does once no renewals come.
+        # Report the loss both ways: from the supervisor, and by the clock once renewals stop.
         working.running.lose(job.token, [job.id], "it is succeeded")
         working.running.cancel(job.token, [job.id])
         job.renewed_at -= 10 * job.lease
         working.running.lose_overdue()
         pause.resume()
         assert working.word(job) == "succeeded"
-    assert (checked, warnings_of(caplog)) == ([None], [])
+    assert (checked, logged_warnings(caplog)) == ([None], [])
 
 
-def test_a_stop_during_on_commit_reports_the_success():
+def test_stop_during_on_commit_reports_success():
     working, called = Working(), []
     reached, go = threading.Event(), threading.Event()
 
@@ -114,7 +116,7 @@ def run_atomic(function):
 
 
 @pytest.mark.parametrize("retention", [3600, 0])
-def test_an_error_in_an_earlier_callback_is_no_failed_commit(retention, settings):
+def test_error_in_earlier_on_commit_callback_is_not_failed_commit(retention, settings):
     settings.LEASEQUEUE = {"RETENTION": retention}
 
     def interrupted():
@@ -128,7 +130,7 @@ def test_an_error_in_an_earlier_callback_is_no_failed_commit(retention, settings
     assert ended.outcome is context.committed
 
 
-def test_the_lease_counts_again_after_a_failed_commit():
+def test_lease_can_be_lost_again_after_failed_commit():
     def refuse():
         raise IntegrityError("a deferred constraint")
 
@@ -139,16 +141,16 @@ def test_the_lease_counts_again_after_a_failed_commit():
     assert (ended.settled, context.lease_lost) == (None, True)
 
 
-# --- A job that is cancelled in place of its run's outcome
+# --- A cancel that overrides the run's outcome
 
-REQUESTS = {
+CANCEL_REQUESTS = {
     "cancel": {"cancel_requested_at": DatabaseNow()},
     "supersede": {"superseded_by": 7},
 }
 
 
 @pytest.fixture
-def settled():
+def settled_outcomes():
     seen = []
 
     def receive(sender, outcome, **kwargs):
@@ -170,8 +172,8 @@ def settled():
         ("supersede", 1, Snooze(60)),
     ],
 )
-def test_everything_reports_the_cancel(
-    working, settled, asked, attempts, error, is_atomic, caplog
+def test_cancel_is_reported_consistently(
+    working, settled_outcomes, asked, attempts, error, is_atomic, caplog
 ):
     called = []
 
@@ -185,22 +187,26 @@ def test_everything_reports_the_cancel(
     ):
         task.using(max_attempts=attempts).dispatch()
         [job] = claim()
-        Job.objects.update(**REQUESTS[asked])
+        Job.objects.update(**CANCEL_REQUESTS[asked])
         working.executor.start([job])
-        # A drain's exit code goes by this word.
+        # A drain's exit code depends on this outcome.
         assert working.word(job) == "cancelled"
         eventually(lambda: not working.running)
-    assert (row(job)["status"], called, settled) == ("cancelled", [], [Cancelled()])
+    assert (row(job)["status"], called, settled_outcomes) == (
+        "cancelled",
+        [],
+        [Cancelled()],
+    )
     [counted] = working.executor.counter._counts.values()
     assert counted.outcomes == {"cancelled": 1}
-    assert warnings_of(caplog) == []
+    assert logged_warnings(caplog) == []
     assert ("its run had failed" in caplog.text) is not isinstance(error, Snooze)
 
 
-@pytest.mark.parametrize("asked", REQUESTS)
-def test_the_test_kit_does_not_raise_for_a_cancelled_run_that_timed_out(asked):
+@pytest.mark.parametrize("asked", CANCEL_REQUESTS)
+def test_run_jobs_does_not_raise_for_cancelled_timed_out_run(asked):
     def work(context):
-        Job.objects.update(**REQUESTS[asked])
+        Job.objects.update(**CANCEL_REQUESTS[asked])
         context.limit.deadline = 0
 
     with temporary_task(
@@ -213,36 +219,36 @@ def test_the_test_kit_does_not_raise_for_a_cancelled_run_that_timed_out(asked):
 
 
 @pytest.mark.parametrize("asked, wait", [("cancel", None), ("supersede", 1.0)])
-def test_a_killed_run_is_reported_as_cancelled(asked, wait, caplog):
-    job = JobFactory(leased=True, **REQUESTS[asked])
+def test_killed_run_is_reported_as_cancelled(asked, wait, caplog):
+    job = JobFactory(leased=True, **CANCEL_REQUESTS[asked])
     run = TimedRun(job.processing_token, job.pk, 1.0, 0.0, wait)
     _, killed = TimedOutRun(run, 2.0).settle("default")
     assert (killed.outcome, row(job)["status"]) == (Cancelled(), "cancelled")
-    assert warnings_of(caplog) == []
+    assert logged_warnings(caplog) == []
 
 
-@pytest.mark.parametrize("asked", REQUESTS)
-def test_a_release_that_cancels_is_not_logged_as_a_rerun(asked, caplog):
+@pytest.mark.parametrize("asked", CANCEL_REQUESTS)
+def test_release_that_cancels_is_not_logged_as_rerun(asked, caplog):
     JobFactory.create_batch(2)
     kept, ended = jobs = claim()
-    Job.objects.filter(pk=ended.id).update(**REQUESTS[asked])
+    Job.objects.filter(pk=ended.id).update(**CANCEL_REQUESTS[asked])
     keeper = InProcess(options(), DrainProgress(), shown=False)._keeper
     keeper.announce(kept.token, None)
     keeper.claimed(kept.token, terms_of(jobs))
     keeper.give_back(None, None)
     keeper.start()
     assert keeper.close(DEADLINE)
-    assert warnings_of(caplog) == [
+    assert logged_warnings(caplog) == [
         f"Released, to be run again: job {kept.id} (the worker is stopping).",
         f"Cancelled instead of being run again: job {ended.id} (the worker is stopping).",
     ]
 
 
-@pytest.mark.parametrize("asked", REQUESTS)
-def test_a_recovery_that_cancels_is_logged_as_a_cancel(asked, caplog):
-    job = JobFactory(expired=True, **REQUESTS[asked])
+@pytest.mark.parametrize("asked", CANCEL_REQUESTS)
+def test_recovery_that_cancels_is_logged_as_cancel(asked, caplog):
+    job = JobFactory(expired=True, **CANCEL_REQUESTS[asked])
     with caplog.at_level("INFO", "django_leasequeue.jobs"):
         assert claim() == []
-    assert [(one.job_id, one.change) for one in caplog.records] == [
+    assert [(record.job_id, record.change) for record in caplog.records] == [
         (job.pk, "cancelled")
     ]

@@ -1,4 +1,4 @@
-"""`expires`: a job that has not started in time is cancelled."""
+"""Tests for `expires`, which cancels a job that hasn't started in time."""
 
 import io
 from datetime import UTC, datetime, timedelta
@@ -29,9 +29,9 @@ from tests.support.workers import options
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db
-commits = pytest.mark.django_db(transaction=True)
+transactional = pytest.mark.django_db(transaction=True)
 HOUR = 3600
-FAR = datetime(2100, 1, 1, tzinfo=UTC)
+FAR_FUTURE = datetime(2100, 1, 1, tzinfo=UTC)
 
 
 @pytest.fixture
@@ -49,17 +49,24 @@ def assert_expired(job):
     assert (cause.kind, cause.data.get("reason")) == ("cancelled", "expired")
 
 
-def nothing():
+def noop():
     pass
 
 
-def test_a_dispatch_overrides_its_task():
-    given = [{}, {"expires": timedelta(seconds=5)}, {"expires": FAR}, {"expires": None}]
-    with temporary_task(nothing, expires=60) as made:
-        done = Job.objects.dispatch_many(made.using(**one).spec() for one in given)
-    now = done[0].job.created_at
-    times = [now + timedelta(seconds=60), now + timedelta(seconds=5), FAR, None]
-    assert [row(one.job)["expires_at"] for one in done] == times
+def test_dispatch_overrides_task_expires():
+    given = [
+        {},
+        {"expires": timedelta(seconds=5)},
+        {"expires": FAR_FUTURE},
+        {"expires": None},
+    ]
+    with temporary_task(noop, expires=60) as test_task:
+        results = Job.objects.dispatch_many(
+            test_task.using(**item).spec() for item in given
+        )
+    now = results[0].job.created_at
+    times = [now + timedelta(seconds=60), now + timedelta(seconds=5), FAR_FUTURE, None]
+    assert [row(item.job)["expires_at"] for item in results] == times
 
 
 @pytest.mark.parametrize(
@@ -67,36 +74,36 @@ def test_a_dispatch_overrides_its_task():
     [
         ({"expires": 0}, "more than 0"),
         ({"expires": "60"}, "expires must be seconds"),
-        ({"expires": FAR.replace(tzinfo=None)}, "no time zone"),
+        ({"expires": FAR_FUTURE.replace(tzinfo=None)}, "no time zone"),
         ({"delay": HOUR}, "could never start"),
-        ({"run_at": FAR}, "not due until 2100"),
-        ({"expires": FAR.replace(year=2000), "delay": 1}, "its delay is 1 s"),
-        ({"expires": FAR, "run_at": FAR}, "could never start"),
+        ({"run_at": FAR_FUTURE}, "not due until 2100"),
+        ({"expires": FAR_FUTURE.replace(year=2000), "delay": 1}, "its delay is 1 s"),
+        ({"expires": FAR_FUTURE, "run_at": FAR_FUTURE}, "could never start"),
     ],
 )
-def test_wrong_values(given, message):
+def test_invalid_expires_is_rejected(given, message):
     with pytest.raises((TypeError, ValueError), match=message):
         dispatch(**given)
 
 
-def test_run_at_is_compared_by_the_clock_of_the_database(clock):
+def test_run_at_is_validated_against_database_clock(clock):
     clock.move(5 * HOUR)
-    now = dispatch(expires=FAR, delay=HOUR).created_at
+    now = dispatch(expires=FAR_FUTURE, delay=HOUR).created_at
     assert dispatch(run_at=now + timedelta(minutes=59)).status == "pending"
 
 
-def test_tasks_and_schedules_take_no_datetime():
+def test_tasks_and_schedules_reject_datetime_expires():
     with pytest.raises(TypeError, match="counts from each dispatch"):
-        task(expires=FAR)(nothing)
+        task(expires=FAR_FUTURE)(noop)
     with pytest.raises(TypeError, match="expires must be seconds"):
-        every(hours=1, expires=FAR)
+        every(hours=1, expires=FAR_FUTURE)
 
 
 # --- Claims
 
 
 @pytest.mark.parametrize("key", [None, "k"])
-def test_no_claim_takes_it(clock, key):
+def test_expired_job_is_not_claimed(clock, key):
     late, good = dispatch(concurrency=key), dispatch(concurrency=key, expires=2 * HOUR)
     clock.move(HOUR)
     [claimed] = claim(1, expired=False)
@@ -106,7 +113,7 @@ def test_no_claim_takes_it(clock, key):
     assert Job.objects.claim_job(late.pk, uuid4(), "w") is None
 
 
-def test_it_is_cancelled_wherever_it_waits():
+def test_blocked_paused_and_delayed_jobs_expire():
     dispatch(concurrency="k", group="g")
     Queue.objects.pause("paused")
     ways = {
@@ -124,13 +131,13 @@ def test_it_is_cancelled_wherever_it_waits():
     assert Expiry.objects.count() == 1
 
 
-def test_a_due_job_without_a_planned_check_is_cancelled():
+def test_due_job_without_expiry_row_is_cancelled():
     job = JobFactory(expires_at=DatabaseNow(-1))
     assert claim() == []
     assert_expired(job)
 
 
-def test_an_idle_claim_sends_two_statements():
+def test_idle_claim_sends_two_statements():
     dispatch(delay=HOUR / 2)
     claim()
     with statements() as seen:
@@ -138,8 +145,8 @@ def test_an_idle_claim_sends_two_statements():
     assert len(seen) == 2
 
 
-def test_checks_do_not_pile_up():
-    dispatch(expires=FAR)
+def test_expiry_rows_do_not_accumulate():
+    dispatch(expires=FAR_FUTURE)
     Queue.objects.pause("paused")
     waits = dispatch(expires=72 * HOUR, queue="paused", group="g")
     after = dispatch(expires=None, after_group="g")
@@ -148,8 +155,8 @@ def test_checks_do_not_pile_up():
     assert not Expiry.objects.exists()
 
 
-@commits
-def test_a_worker_does_not_spin_on_expired_jobs(monkeypatch):
+@transactional
+def test_worker_does_not_spin_on_expired_jobs(monkeypatch):
     monkeypatch.setattr(expiry, "ROWS", 2)
     monkeypatch.setattr(expiry, "_SWEEP_FOR", 0)
     claimer = Claimer(
@@ -164,28 +171,28 @@ def test_a_worker_does_not_spin_on_expired_jobs(monkeypatch):
         lift_time_limit("default")
 
 
-@commits
-def test_run_job_refuses_it():
+@transactional
+def test_run_job_rejects_expired_job():
     expire(job := dispatch())
     with pytest.raises(JobNotRunnable, match="It expired at"):
         in_process.run(job.pk, None)
 
 
-# --- What counts as a start
+# --- What counts as having started
 
 
-def test_a_job_that_has_run_does_not_expire(clock):
+def test_job_that_has_run_does_not_expire(clock):
     job = dispatch(dedup="k")
     for outcome in (Snoozed(timedelta(0)), Released()):
         Job.objects.settle([(claim()[0], outcome)])
         clock.move(HOUR)
     assert dispatch(dedup="k") == job
-    assert [one.start_by for one in claim()] == [None]
+    assert [item.start_by for item in claim()] == [None]
 
 
-@commits
-def test_a_job_that_was_claimed_ahead_does_not_start_late():
-    dispatch(run_at=FAR.replace(year=2000))
+@transactional
+def test_prefetched_job_does_not_start_after_expiry():
+    dispatch(run_at=FAR_FUTURE.replace(year=2000))
     [job] = claim()
     expire(job)
     job.start_by -= HOUR + 1
@@ -200,11 +207,11 @@ def test_a_job_that_was_claimed_ahead_does_not_start_late():
 
 
 @pytest.mark.parametrize("death", [None, "killed by SIGKILL"])
-def test_of_a_lost_child_only_unstarted_jobs_expire(clock, death):
+def test_only_unstarted_jobs_of_lost_child_expire(clock, death):
     dispatch(), dispatch()
     ran, ahead = claim()
     expire(ran, ahead)
-    claim()  # the checks come while the worker has the jobs
+    claim()  # checks expiry while the jobs are claimed
     terms = dict.fromkeys([ran.id, ahead.id], mock.Mock(over_at=0))
     held = mock.Mock(token=ran.token, terms=terms)
     OrphanedJobs(None, [held], death, ran={(ran.token, ran.id)}).give_back("default")
@@ -213,22 +220,22 @@ def test_of_a_lost_child_only_unstarted_jobs_expire(clock, death):
     assert_expired(ahead)
 
 
-def test_a_worker_that_lacks_the_task_has_not_run_it(clock):
-    with temporary_task(nothing, expires=HOUR) as made:
-        job = made.dispatch().job
+def test_claim_by_worker_without_task_does_not_count_as_start(clock):
+    with temporary_task(noop, expires=HOUR) as test_task:
+        job = test_task.dispatch().job
     assert len(run_jobs()) == 1
     clock.move(HOUR)
     assert run_jobs() == []
     assert_expired(job)
 
 
-# --- Dedup ids, and what people do
+# --- Dedup ids and manual actions
 
 
 @pytest.mark.parametrize("rules", [{}, {"until": "removed"}, {"ttl": 9 * HOUR}])
 @pytest.mark.parametrize("expires", [None, HOUR], ids=["single", "batch"])
 @pytest.mark.parametrize("has_worker", [False, True])
-def test_it_holds_its_dedup_id_no_longer(clock, rules, expires, has_worker):
+def test_expired_job_releases_dedup_id(clock, rules, expires, has_worker):
     dedup = Dedup("k", **rules)
     old = dispatch(dedup=dedup)
     assert dispatch(dedup=dedup, expires=expires) == old
@@ -240,8 +247,8 @@ def test_it_holds_its_dedup_id_no_longer(clock, rules, expires, has_worker):
     assert Job.objects.filter(pk=old.pk).retry().conflicts == {old.pk: new.pk}
 
 
-@pytest.mark.parametrize("expires", [None, HOUR, FAR])
-def test_a_job_that_was_claimed_ahead_runs_for_a_skipped_dispatch(expires):
+@pytest.mark.parametrize("expires", [None, HOUR, FAR_FUTURE])
+def test_prefetched_expired_job_runs_for_skipped_dispatch(expires):
     job = dispatch(dedup="k")
     [ahead] = claim()
     expire(job)
@@ -250,12 +257,12 @@ def test_a_job_that_was_claimed_ahead_runs_for_a_skipped_dispatch(expires):
     assert ids(claim()) == [job.pk]
 
 
-def test_such_a_job_has_the_later_of_both_expiries(clock):
+def test_prefetched_expired_job_gets_later_expiry(clock):
     job = dispatch(dedup="k")
     [ahead] = claim()
     expire(job)
     before = row(job)["expires_at"]
-    dispatch(dedup="k", expires=FAR.replace(year=2000))
+    dispatch(dedup="k", expires=FAR_FUTURE.replace(year=2000))
     assert row(job)["expires_at"] == before
     dispatch(dedup="k")
     Job.objects.release(ahead.token)
@@ -264,14 +271,14 @@ def test_such_a_job_has_the_later_of_both_expiries(clock):
     assert_expired(job)
 
 
-def test_a_job_that_was_claimed_early_keeps_its_expiry():
+def test_unexpired_claimed_job_keeps_its_expiry():
     job = dispatch(dedup="k")
     claim()
     dispatch(dedup="k", expires=None)
     assert row(job)["expires_at"] is not None
 
 
-def test_a_job_that_was_cancelled_in_time_keeps_its_id(clock):
+def test_job_cancelled_before_expiry_keeps_dedup_id(clock):
     job = dispatch(dedup=Dedup("k", until="removed"))
     job.cancel()
     clock.move(HOUR)
@@ -279,7 +286,7 @@ def test_a_job_that_was_cancelled_in_time_keeps_its_id(clock):
 
 
 @pytest.mark.parametrize("first", [None, HOUR, 5 * HOUR])
-def test_new_arguments_bring_their_expiry(clock, first):
+def test_replace_sets_new_expiry(clock, first):
     job = dispatch(dedup="k", expires=first)
     Queue.objects.pause("default")
     dispatch(dedup=Dedup("k", replace=True), expires=3 * HOUR)
@@ -289,14 +296,14 @@ def test_new_arguments_bring_their_expiry(clock, first):
     assert_expired(job)
 
 
-def test_a_change_takes_the_id_of_an_expired_job():
+def test_change_takes_dedup_id_of_expired_job():
     old, moved = dispatch(dedup="k", queue="mail"), dispatch(dedup="k")
     expire(old)
     assert Job.objects.filter(pk=moved.pk).change(queue="mail").changed == {moved.pk}
     assert_expired(old)
 
 
-def test_it_has_ended_for_people_even_without_a_worker():
+def test_manual_actions_treat_expired_job_as_finished():
     a, b, c = jobs = [dispatch(delay=60, dedup=key) for key in "abc"]
     expire(*jobs)
     assert Job.objects.filter(pk=a.pk).change(priority=1).not_waiting == {a.pk}
@@ -306,18 +313,18 @@ def test_it_has_ended_for_people_even_without_a_worker():
     assert ids(claim()) == [c.pk]
 
 
-def test_a_schedule_counts_from_its_tick(clock):
+def test_schedule_expires_is_relative_to_tick(clock):
     rule = every(hours=4, expires=timedelta(hours=1), timeout=None)
-    with temporary_task(nothing, schedule=rule) as made:
+    with temporary_task(noop, schedule=rule) as test_task:
         run_jobs(schedules=True)
         clock.move(6 * HOUR)
         run_jobs(schedules=True, through=3 * HOUR)
-        in_time, missed = Job.objects.of_task(made)
+        in_time, missed = Job.objects.of_task(test_task)
     assert_expired(missed)
     assert (in_time.status, in_time.timeout) == ("succeeded", 0)
 
 
-def test_what_people_are_told(clock, admin_client):
+def test_expiry_is_shown_in_timeline_admin_and_command(clock, admin_client):
     job = dispatch(timeout=None, dedup="k")
     assert job.why()[-1].kind == job.timeline()[-1].kind == "expires"
     clock.move(HOUR)
@@ -330,7 +337,7 @@ def test_what_people_are_told(clock, admin_client):
     call_command("jobs", "list", stdout=(out := io.StringIO()))
     assert "expired" in out.getvalue()
     claim()
-    assert [one.kind for one in job.timeline()] == [
+    assert [item.kind for item in job.timeline()] == [
         "dispatched",
         "expired",
         "cancelled",
@@ -339,7 +346,7 @@ def test_what_people_are_told(clock, admin_client):
         job.wait()
 
 
-# --- No call leaves a job that expires before it is due
+# --- No operation leaves a job that expires before it's due
 
 
 def replace(many, **options):
@@ -353,7 +360,7 @@ def replace(many, **options):
 
 
 @pytest.mark.parametrize("many", [False, True])
-def test_a_replace_that_would_expire_before_the_holder_is_due(many):
+def test_replace_rejects_expiry_before_holder_is_due(many):
     job = add.using(dedup="k", delay=600).dispatch(1, 2).job
     before = row(job)
     with pytest.raises(ValueError, match=f"Job {job.pk}, .* could never start"):
@@ -364,7 +371,7 @@ def test_a_replace_that_would_expire_before_the_holder_is_due(many):
     assert ids(claim()) == [job.pk]
 
 
-def test_a_change_that_would_delay_a_job_past_its_expiry():
+def test_change_rejects_delay_past_expiry():
     plain, job = add.dispatch(1, 2).job, add.using(expires=60).dispatch(1, 2).job
     before = row(plain), row(job)
     for late in ({"delay": 600}, {"run_at": job.expires_at}):
@@ -374,7 +381,7 @@ def test_a_change_that_would_delay_a_job_past_its_expiry():
     assert Job.objects.all().change(delay=30).changed == {plain.pk, job.pk}
 
 
-def test_a_wait_cancels_its_expired_job():
+def test_wait_cancels_expired_job():
     job = add.using(expires=60).dispatch(1, 2).job
     expire(job)
     with pytest.raises(JobWasCancelled, match="expired"):
@@ -382,6 +389,6 @@ def test_a_wait_cancels_its_expired_job():
 
 
 @pytest.mark.parametrize("limit", [None, 10])
-def test_a_wait_for_many_cancels_the_expired_jobs(limit):
+def test_queryset_wait_cancels_expired_jobs(limit):
     expire(*(add.using(expires=60).dispatch(1, 2).job for _ in range(3)))
     assert Job.objects.all()[:limit].wait(0)["cancelled"] == 3

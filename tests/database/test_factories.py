@@ -1,4 +1,4 @@
-"""Each state that the factory makes is a row that every database accepts."""
+"""Tests that every database accepts each job state that the factory creates."""
 
 import pytest
 from django.db import connections
@@ -17,7 +17,7 @@ def test_trait_is_stored(trait):
     assert job.is_final == (trait in {"succeeded", "failed", "cancelled"})
 
 
-def test_lease_of_an_expired_job_is_before_that_of_a_leased_one():
+def test_expired_lease_ends_before_live_lease():
     assert (
         JobFactory(expired=True).processing_until
         < JobFactory(leased=True).processing_until
@@ -31,13 +31,13 @@ def test_using_another_database():
     assert not Job.objects.exists()
 
 
-def test_second_connection_is_another_one(second_connection):
+def test_second_connection_is_separate(second_connection):
     assert second_connection is not connections["default"]
     with second_connection.cursor() as cursor:
         cursor.execute("SELECT 1")
         assert cursor.fetchone() == (1,)
 
 
-def test_worker_processes_are_told_this_runs_databases():
+def test_worker_environment_includes_test_database_names():
     names = worker_environment()["LEASEQUEUE_TEST_NAMES"]
     assert str(connections["default"].settings_dict["NAME"]) in names

@@ -1,6 +1,7 @@
-"""Columns in a real database: times are UTC under every setting, JSON comes back as it went.
+"""Tests that datetimes are stored as UTC under any settings and that JSON round-trips.
 
-The tests' MariaDB runs at +05:00, so that a time taken from its session's clock shows.
+The test MariaDB server runs at +05:00, which exposes any time taken from the session's
+clock.
 """
 
 import datetime as dt
@@ -28,21 +29,21 @@ from tests.support.job_rows import claim
 from tests.tasks import add
 
 ST_JOHNS = ZoneInfo("America/St_Johns")
-# 01:30 of this day comes twice in St. John's, and 02:30 of the other day never.
-REPEATED = [
+# In St. John's, 01:30 occurs twice on 2026-11-01, and 02:30 never occurs on 2026-03-08.
+DST_REPEATED = [
     dt.datetime(2026, 11, 1, 4, 0, tzinfo=dt.UTC),
     dt.datetime(2026, 11, 1, 5, 0, tzinfo=dt.UTC),
 ]
-SKIPPED = [
+DST_SKIPPED = [
     dt.datetime(2026, 3, 8, 5, 29, 59, 999999, tzinfo=dt.UTC),
     dt.datetime(2026, 3, 8, 5, 30, tzinfo=dt.UTC),
     dt.datetime(2026, 3, 8, 6, 0, tzinfo=dt.UTC),
 ]
 INSTANTS = [
     dt.datetime(1971, 1, 1, 0, 0, 0, 1, tzinfo=dt.UTC),
-    *SKIPPED,
+    *DST_SKIPPED,
     dt.datetime(2026, 7, 1, 12, 0, 0, 123456, tzinfo=dt.UTC),
-    *REPEATED,
+    *DST_REPEATED,
     dt.datetime(2100, 12, 31, 23, 59, 59, 999999, tzinfo=dt.UTC),
 ]
 
@@ -57,10 +58,10 @@ def _naive(settings):
 
 def _zoned(settings):
     settings.USE_TZ = True
-    _zone_of_connection("Asia/Kathmandu")
+    _set_connection_time_zone("Asia/Kathmandu")
 
 
-def _zone_of_connection(name):
+def _set_connection_time_zone(name):
     wrapper = connections["default"]
     wrapper.settings_dict["TIME_ZONE"] = name
     for cached in ("timezone", "timezone_name"):
@@ -70,27 +71,27 @@ def _zone_of_connection(name):
 
 @pytest.fixture(params=[_aware, _naive, _zoned], ids=lambda choose: choose.__name__[1:])
 def zone(request, settings):
-    """The project's settings of time: the usual, USE_TZ off, and a zone for the database."""
+    """Apply each time zone setup: USE_TZ on, USE_TZ off, and a database TIME_ZONE."""
     assert ST_JOHNS.key == settings.TIME_ZONE
     request.param(settings)
     yield request.param.__name__[1:]
     settings.USE_TZ = True
-    _zone_of_connection(None)
+    _set_connection_time_zone(None)
 
 
 @pytest.fixture
 def jobs(zone):
-    """A job for each of INSTANTS, in another order."""
+    """Return a job for each of INSTANTS. The jobs are created in reverse order."""
     made = {at: JobFactory(run_at=at) for at in reversed(INSTANTS)}
     return [made[at] for at in INSTANTS]
 
 
-def raw(column, job):
-    """Return a time column's text as UTC, read without Django's help."""
+def raw_datetime(column, job):
+    """Return a datetime column as UTC text, bypassing Django's converters."""
     text = {
         "postgresql": f"TO_CHAR({column} AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US')",
         "mysql": f"CAST({column} AS CHAR)",
-        # Not the column itself, which the driver would read as a datetime.
+        # Concatenate, because the driver would convert the bare column to a datetime.
         "sqlite": f"{column} || ''",
     }[connection.vendor]
     with connection.cursor() as cursor:
@@ -105,11 +106,11 @@ def database_now():
     return Job.objects.filter(pk=job.pk).values_list(now, flat=True)[0]
 
 
-# --- Times: what is stored
+# --- Storing datetimes
 
 
-def test_servers_clock_is_not_utc():
-    """What the following tests prove on MariaDB they prove only if this holds."""
+def test_mariadb_server_time_zone_is_not_utc():
+    """The tests below are meaningful on MariaDB only if its time zone isn't UTC."""
     if django_settings.DATABASE != "mariadb":
         pytest.skip("only the tests' MariaDB is hours off")
     with connection.cursor() as cursor:
@@ -121,11 +122,11 @@ def test_servers_clock_is_not_utc():
 
 def test_stored_as_utc(jobs):
     for at, job in zip(INSTANTS, jobs, strict=True):
-        assert raw("run_at", job) == at.strftime("%Y-%m-%d %H:%M:%S.%f")
+        assert raw_datetime("run_at", job) == at.strftime("%Y-%m-%d %H:%M:%S.%f")
 
 
 def test_read_as_aware_utc(jobs):
-    """By an instance, by values, and after a save of the whole row."""
+    """Instances and values_list() return aware UTC datetimes, also after a full save()."""
     for at, job in zip(INSTANTS, jobs, strict=True):
         job = Job.objects.get(pk=job.pk)
         assert job.run_at == at
@@ -139,9 +140,9 @@ def test_read_as_aware_utc(jobs):
 @pytest.mark.parametrize(
     "write", ["update", "save", "bulk_create", "bulk_update", "case"]
 )
-def test_every_way_of_writing(zone, write):
-    """From another zone, in both passes of the repeated hour."""
-    for at in REPEATED:
+def test_every_write_method_stores_utc(zone, write):
+    """Local datetimes are converted correctly in both occurrences of the repeated hour."""
+    for at in DST_REPEATED:
         local = at.astimezone(ST_JOHNS)
         job = JobFactory()
         rows = Job.objects.filter(pk=job.pk)
@@ -162,12 +163,12 @@ def test_every_way_of_writing(zone, write):
             other = Value(at - dt.timedelta(days=1), output_field=UTCDateTimeField())
             this = Value(local, output_field=UTCDateTimeField())
             rows.update(run_at=Case(When(task="", then=other), default=this))
-        assert raw("run_at", job) == at.strftime("%Y-%m-%d %H:%M:%S.%f")
+        assert raw_datetime("run_at", job) == at.strftime("%Y-%m-%d %H:%M:%S.%f")
 
 
 def test_naive_times(settings):
-    """Refused with time zones; without them local, whatever the server's clock says."""
-    naive = REPEATED[1].astimezone(ST_JOHNS).replace(tzinfo=None)
+    """Naive datetimes are rejected with USE_TZ, and otherwise interpreted in TIME_ZONE."""
+    naive = DST_REPEATED[1].astimezone(ST_JOHNS).replace(tzinfo=None)
     assert naive.fold == 1
     with pytest.raises(ValueError, match="has no time zone"), transaction.atomic():
         JobFactory(run_at=naive)
@@ -175,36 +176,36 @@ def test_naive_times(settings):
         Job.objects.filter(run_at__lt=naive)
     settings.USE_TZ = False
     job = JobFactory(run_at=naive)
-    assert raw("run_at", job) == "2026-11-01 05:00:00.000000"
+    assert raw_datetime("run_at", job) == "2026-11-01 05:00:00.000000"
     assert Job.objects.get(run_at=naive) == job
     assert not Job.objects.filter(run_at=naive.replace(fold=0))
     settings.USE_TZ = True
 
 
-# --- Times: what is found
+# --- Querying datetimes
 
 
-def found(**lookup):
+def run_ats_matching(**lookup):
     return [job.run_at for job in Job.objects.filter(**lookup).order_by("run_at")]
 
 
 def test_lookups(jobs):
-    """Each comparison goes by the instant, from whatever zone it is written in."""
-    for place, at in enumerate(INSTANTS):
+    """Lookups compare instants, whatever time zone the value is in."""
+    for index, at in enumerate(INSTANTS):
         local = at.astimezone(ST_JOHNS)
-        assert found(run_at=local) == [at]
-        assert found(run_at__lt=local) == INSTANTS[:place]
-        assert found(run_at__lte=local) == INSTANTS[: place + 1]
-        assert found(run_at__gt=local) == INSTANTS[place + 1 :]
-        assert found(run_at__gte=local) == INSTANTS[place:]
-    first, second = (at.astimezone(ST_JOHNS) for at in REPEATED)
-    assert found(run_at__in=[first, second]) == REPEATED
-    assert found(run_at__range=(first, second)) == REPEATED
-    assert found(run_at__isnull=True) == []
+        assert run_ats_matching(run_at=local) == [at]
+        assert run_ats_matching(run_at__lt=local) == INSTANTS[:index]
+        assert run_ats_matching(run_at__lte=local) == INSTANTS[: index + 1]
+        assert run_ats_matching(run_at__gt=local) == INSTANTS[index + 1 :]
+        assert run_ats_matching(run_at__gte=local) == INSTANTS[index:]
+    first, second = (at.astimezone(ST_JOHNS) for at in DST_REPEATED)
+    assert run_ats_matching(run_at__in=[first, second]) == DST_REPEATED
+    assert run_ats_matching(run_at__range=(first, second)) == DST_REPEATED
+    assert run_ats_matching(run_at__isnull=True) == []
 
 
 def test_columns_and_expressions(jobs):
-    """Times of two columns, and those that the database computes, compare alike."""
+    """Comparisons work between columns and with datetimes computed by the database."""
     Job.objects.update(
         created_at=F("run_at"), started_at=Coalesce("started_at", "run_at")
     )
@@ -214,60 +215,74 @@ def test_columns_and_expressions(jobs):
     ends = Job.objects.aggregate(Min("started_at"), Max("run_at"))
     assert list(ends.values()) == [INSTANTS[0], INSTANTS[-1]]
     assert {at.tzinfo for at in ends.values()} == {dt.UTC}
-    # Times that the database makes are compared to times that Python wrote.
+    # Compare datetimes generated by the database with those written by Python.
     assert (
-        found(run_at__lte=DatabaseNow()) + found(run_at__gt=DatabaseNow()) == INSTANTS
+        run_ats_matching(run_at__lte=DatabaseNow())
+        + run_ats_matching(run_at__gt=DatabaseNow())
+        == INSTANTS
     )
-    assert found(run_at__lt=DatabaseNow(timedelta_to(INSTANTS[4]))) == INSTANTS[:4]
+    assert (
+        run_ats_matching(run_at__lt=DatabaseNow(timedelta_to(INSTANTS[4])))
+        == INSTANTS[:4]
+    )
 
 
 def timedelta_to(at):
-    """Return the way from the database's time to a time, less a minute."""
+    """Return the interval from the database's current time to `at`, less a minute."""
     return at - database_now() - dt.timedelta(minutes=1)
 
 
-# --- Times: the ends of the calendar
+# --- datetime.min and datetime.max
 
 DAY = dt.timedelta(days=1)
-ENDS = [dt.datetime.min.replace(tzinfo=dt.UTC), dt.datetime.max.replace(tzinfo=dt.UTC)]
+EXTREME_DATETIMES = [
+    dt.datetime.min.replace(tzinfo=dt.UTC),
+    dt.datetime.max.replace(tzinfo=dt.UTC),
+]
 
 
 @pytest.fixture(params=["Pacific/Kiritimati", "Pacific/Pago_Pago"])
 def far_zone(request, settings):
-    """A zone on each side of Greenwich, by which the project and the database's session go."""
+    """Set TIME_ZONE to a zone far east or far west of UTC."""
     settings.TIME_ZONE = request.param
     yield ZoneInfo(request.param)
     settings.USE_TZ, settings.TIME_ZONE = True, ST_JOHNS.key
-    _zone_of_connection(None)
+    _set_connection_time_zone(None)
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
-def test_ends_of_the_calendar(far_zone, settings, use_tz):
-    """Stored as given; read as what every zone can tell, so that no row hides the others."""
+def test_min_and_max_datetimes(far_zone, settings, use_tz):
+    """Extremes are stored as given, but clamped on reading so that any zone can convert them.
+
+    Otherwise, one such row would break a query for all the others.
+    """
     settings.USE_TZ = use_tz
-    _zone_of_connection(far_zone.key if use_tz else None)
-    made = [add.using(run_at=end).dispatch(1, 2).job for end in ENDS]
-    assert [raw("run_at", job)[:10] for job in made] == ["0001-01-01", "9999-12-31"]
+    _set_connection_time_zone(far_zone.key if use_tz else None)
+    made = [add.using(run_at=end).dispatch(1, 2).job for end in EXTREME_DATETIMES]
+    assert [raw_datetime("run_at", job)[:10] for job in made] == [
+        "0001-01-01",
+        "9999-12-31",
+    ]
     read = [job.run_at for job in Job.objects.order_by("run_at")]
-    assert read == [ENDS[0] + DAY, ENDS[1] - DAY]
+    assert read == [EXTREME_DATETIMES[0] + DAY, EXTREME_DATETIMES[1] - DAY]
     for at in read:
         assert timezone.localtime(at, dt.timezone(DAY - dt.timedelta(minutes=1)))
         assert timezone.localtime(at, dt.timezone(dt.timedelta(minutes=1) - DAY))
     assert list(Job.objects.aggregate(Min("run_at"), Max("run_at")).values()) == read
-    assert [held.id for held in claim()] == [made[0].pk]
+    assert [claimed.id for claimed in claim()] == [made[0].pk]
 
 
-def test_naive_ends_of_the_calendar(far_zone, settings):
-    """Without time zones datetime.min and .max are before and after all others, in any zone."""
+def test_naive_min_and_max_datetimes(far_zone, settings):
+    """Without USE_TZ, datetime.min and datetime.max bound all other values in any zone."""
     settings.USE_TZ = False
-    _zone_of_connection(None)
+    _set_connection_time_zone(None)
     job = JobFactory()
-    always = [end.replace(tzinfo=None) for end in ENDS]
+    always = [end.replace(tzinfo=None) for end in EXTREME_DATETIMES]
     assert Job.objects.get(run_at__range=always) == job
     assert Job.objects.get(run_at__range=[end.isoformat() for end in always]) == job
 
 
-# --- Times: the database's clock
+# --- The database's clock
 
 
 @pytest.mark.parametrize(
@@ -282,8 +297,8 @@ def test_naive_ends_of_the_calendar(far_zone, settings):
         dt.timedelta(days=-3650),
     ],
 )
-def test_now_and_a_while(zone, delta):
-    """Exactly so much later, for SQLite to the millisecond."""
+def test_database_now_with_offset(zone, delta):
+    """The offset is exact, except on SQLite, where it's accurate to a millisecond."""
     field = UTCDateTimeField()
     job = JobFactory()
     [(now, then)] = Job.objects.filter(pk=job.pk).values_list(
@@ -293,35 +308,35 @@ def test_now_and_a_while(zone, delta):
     expected = delta if isinstance(delta, dt.timedelta) else dt.timedelta(seconds=delta)
     exact = dt.timedelta(milliseconds=1 if connection.vendor == "sqlite" else 0)
     assert abs(then - now - expected) <= exact
-    # The same expression as a column's value.
+    # The expression also works as the value of a column.
     Job.objects.filter(pk=job.pk).update(
         run_at=DatabaseNow(delta), created_at=DatabaseNow()
     )
     job = Job.objects.get(pk=job.pk)
     assert abs(job.run_at - job.created_at - expected) <= exact
-    assert len(raw("run_at", job)) == len("2026-11-01 04:00:00.000000")
+    assert len(raw_datetime("run_at", job)) == len("2026-11-01 04:00:00.000000")
 
 
 def test_now_is_utc(zone):
-    """The tests' servers share this machine's clock; a zone taken for UTC is half hours off."""
+    """The test servers share this machine's clock, so a wrong zone is off by 30+ minutes."""
     now = dt.datetime.now(dt.UTC)
     assert abs(database_now() - now) < dt.timedelta(minutes=15)
     job = JobFactory(run_at=DatabaseNow())
-    assert raw("run_at", job)[:11] in {
+    assert raw_datetime("run_at", job)[:11] in {
         at.strftime("%Y-%m-%d ") for at in (now, dt.datetime.now(dt.UTC))
     }
     assert abs(job.run_at - now) < dt.timedelta(minutes=15)
 
 
-def test_now_moves_on_within_a_transaction(zone):
-    """A lease that begins late in a transaction must not begin at its start."""
+def test_now_advances_within_transaction(zone):
+    """A lease taken late in a transaction must not count from the transaction's start."""
     assert connection.in_atomic_block
     first = database_now()
     eventually(lambda: database_now() > first)
 
 
-def test_137_delay_is_counted_by_the_database(zone, monkeypatch):
-    """A web server whose clock is off delays jobs by as much as it is told."""
+def test_delay_uses_database_clock(zone, monkeypatch):
+    """A delay is correct even if the dispatching server's clock is wrong."""
     for off in (-3600, 3600):
         real = time.time()
         monkeypatch.setattr(time, "time", lambda at=real + off: at)
@@ -332,61 +347,62 @@ def test_137_delay_is_counted_by_the_database(zone, monkeypatch):
         assert job.run_at - job.created_at == dt.timedelta(seconds=30)
         assert claim() == []
         Job.objects.update(run_at=F("created_at"))
-        assert [held.id for held in claim()] == [job.pk]
+        assert [claimed.id for claimed in claim()] == [job.pk]
         monkeypatch.undo()
 
 
-def test_125_a_job_from_end_to_end(zone, settings):
-    """Due, leased, renewed, settled and due again, at the right times."""
+def test_job_lifecycle_times(zone, settings):
+    """A job is due, claimed, renewed, settled and due again at the right times."""
     settings.LEASEQUEUE = {"LEASE": 60, "SAFETY_BUFFER": 6}
     due, _ = add.dispatch(1, 2)
     add.using(delay=3600).dispatch(1, 2)
     add.using(run_at=database_now() + dt.timedelta(hours=1)).dispatch(1, 2)
-    [held] = claim()
-    assert held.id == due.pk
+    [claimed] = claim()
+    assert claimed.id == due.pk
     job = Job.objects.get(pk=due.pk)
     lease = job.processing_until - job.last_attempted_at
-    # Where the row is read first and then changed, it begins with the change.
+    # If the row is read before it's updated, the lease starts at the UPDATE and so ends
+    # a little later.
     assert 60 <= lease.total_seconds() < 72
-    assert held.claimed_at == job.started_at == job.last_attempted_at
-    assert Job.objects.renew(held.token).renewed == {due.pk}
+    assert claimed.claimed_at == job.started_at == job.last_attempted_at
+    assert Job.objects.renew(claimed.token).renewed == {due.pk}
     assert not Job.objects.expired()
-    [settled] = Job.objects.settle([(held, RetryLater(dt.timedelta(hours=2), {}))])
+    [settled] = Job.objects.settle([(claimed, RetryLater(dt.timedelta(hours=2), {}))])
     assert settled.verdict.value == "written"
     assert Job.objects.due().count() == 0
     wait = Job.objects.claim(QueueSelection(), 1, uuid.uuid4(), "w").due_in
     assert 3000 < wait <= 3600
 
 
-# --- Times: forms and dumps
+# --- Forms and serialization
 
 
 class JobForm(forms.ModelForm):
     class Meta:
         model = Job
         fields = ["run_at"]
-        # Minutes, as a person would type them.
+        # Use minute precision, as a user would type it.
         widgets = {"run_at": forms.DateTimeInput(format="%Y-%m-%d %H:%M")}
 
 
 def test_form_shows_and_takes_local_time():
-    """A form that is sent back as it was changes nothing, outside of the repeated hour."""
+    """Resubmitting a form unchanged keeps the value, outside the repeated DST hour."""
     at = dt.datetime(2026, 7, 1, 12, 0, tzinfo=dt.UTC)
     job = JobFactory(run_at=at)
     form = JobForm(instance=job)
     assert 'value="2026-07-01 09:30"' in str(form["run_at"])
     form = JobForm({"run_at": "2026-07-01 09:30"}, instance=job)
     assert form.save().run_at == at
-    assert raw("run_at", job) == "2026-07-01 12:00:00.000000"
+    assert raw_datetime("run_at", job) == "2026-07-01 12:00:00.000000"
 
 
 @pytest.mark.parametrize("form", ["json", "python"])
 def test_dump_and_load(zone, form):
-    """A row that is dumped, removed and loaded is the same, to the millisecond of JSON."""
+    """A row survives serialization, to the millisecond precision of Django's JSON."""
     job = JobFactory(
         failed=True,
         keyed=True,
-        run_at=REPEATED[1],
+        run_at=DST_REPEATED[1],
         args=[1, "é", {"b": None}],
         kwargs={"x": 1e22},
         meta={"by": "ann"},
@@ -427,8 +443,8 @@ def test_dump_and_load(zone, form):
     ],
     ids=repr,
 )
-def test_json_comes_back_as_it_went(value):
-    """Value, type and the order of keys; found by what it is."""
+def test_json_round_trips(value):
+    """The value, type and key order are preserved, and an exact lookup finds the value."""
     job = JobFactory(result=value, args=[value])
     job = Job.objects.get(pk=job.pk)
     for loaded in (job.result, job.args[0]):
@@ -443,15 +459,15 @@ def raw_text(column, job):
         return cursor.fetchone()[0]
 
 
-def test_no_value_is_null():
+def test_none_is_stored_as_null():
     job = JobFactory(result=None)
     assert raw_text("result", job) is None
     assert Job.objects.get(result__isnull=True) == job
 
 
 @pytest.mark.parametrize("text", ["", "{'a': 1}", "NaN", "[" * 100_000, "\\"])
-def test_broken_json_is_that_rows_affair(text):
-    """Other rows are read beside it, and saving it changes nothing."""
+def test_invalid_json_affects_only_its_row(text):
+    """Other rows can still be read, and saving the broken row preserves its text."""
     whole = JobFactory()
     job = JobFactory()
     with connection.cursor() as cursor:
@@ -466,8 +482,8 @@ def test_broken_json_is_that_rows_affair(text):
     assert raw_text("errors", job) == text
 
 
-def test_text_of_many_bytes():
-    """A result of the largest size that is allowed by default."""
+def test_large_json_value():
+    """A result of the default maximum size is stored intact."""
     value = "x" * (1024 * 1024 - 2)
     job = JobFactory(result=value)
     assert Job.objects.get(pk=job.pk).result == value

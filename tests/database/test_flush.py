@@ -1,4 +1,4 @@
-"""The flush at the end of a test leaves each table as the migrations left it."""
+"""Tests that the flush after each test restores tables to their migrated state."""
 
 import pytest
 from django.contrib.auth.models import Permission, User
@@ -13,7 +13,7 @@ from tests.tasks import add
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.parametrize("alias", ["default", "other"])
-def test_rows_go_and_what_migrate_fills_stays(alias):
+def test_flush_keeps_only_rows_created_by_migrate(alias):
     kept = [
         set(model.objects.using(alias).values_list("pk", flat=True))
         for model in (Permission, ContentType)
@@ -35,5 +35,5 @@ def test_rows_go_and_what_migrate_fills_stays(alias):
     ]
 
 
-def test_it_is_the_one_that_tests_end_with():
+def test_custom_flush_command_is_used():
     assert get_commands()["flush"] == "tests"

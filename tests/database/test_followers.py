@@ -1,4 +1,4 @@
-"""Jobs that are dispatched with `after`: when they start, what they read, and what is kept."""
+"""Tests for followers: jobs dispatched with `after` that wait for other jobs."""
 
 import json
 from io import StringIO
@@ -41,13 +41,13 @@ def collect():
 
 
 @pytest.fixture(params=["jobs", "group"])
-def two(request):
-    """Two pending jobs, as `after` names them."""
+def two_predecessors(request):
+    """Create two pending jobs and return them as an `after` value: a list or a Group."""
     jobs = [add.using(group="g").dispatch(number, 0).job for number in (1, 2)]
     return jobs if request.param == "jobs" else Group("g")
 
 
-def follow(after, **options):
+def dispatch_follower(after, **options):
     return add.using(after=after, **options).dispatch(1, 2).job
 
 
@@ -55,14 +55,17 @@ def dispatch(specs):
     return [job for job, _ in Job.objects.dispatch_many(specs)]
 
 
-def links(count):
+def dispatch_chain(count):
     return dispatch(chain(*[add.spec(1, 2)] * count))
 
 
-def end(held, outcome=SUCCEEDED):
-    """Settle a job and look as its worker does, without a sweep."""
-    Job.objects.settle([(held, outcome)])
-    seen = groups.GroupState(backlog=followers.Backlog(ended={held.id}))
+def settle_and_unblock(claimed, outcome=SUCCEEDED):
+    """Settle a job and check only its followers, as its worker does.
+
+    Return the number of followers that were unblocked.
+    """
+    Job.objects.settle([(claimed, outcome)])
+    seen = groups.GroupState(backlog=followers.Backlog(ended={claimed.id}))
     return Job.objects.start_after_groups(seen).started
 
 
@@ -72,35 +75,35 @@ def state(job):
 
 
 def test_each_cancelled_follower_is_logged(caplog):
-    _, *rest = links(3)
+    _, *rest = dispatch_chain(3)
     with caplog.at_level("INFO", "django_leasequeue.jobs"):
-        end(claim()[0], FAILED)
+        settle_and_unblock(claim()[0], FAILED)
     lines = [(one.job_id, one.change) for one in caplog.records]
     assert lines == [(job.pk, "cancelled") for job in rest]
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_it_starts_after_the_last_success(two, order):
-    job = follow(two)
+def test_follower_starts_after_last_success(two_predecessors, order):
+    job = dispatch_follower(two_predecessors)
     first, second = claim()[::order]
-    assert (end(first), claim()) == (0, [])
+    assert (settle_and_unblock(first), claim()) == (0, [])
     assert job.why()[0].data == {"left": 1, "job": second.id, "failed": None}
-    assert (end(second), ids(claim())) == (1, [job.pk])
+    assert (settle_and_unblock(second), ids(claim())) == (1, [job.pk])
     assert not GroupWait.objects.exists()
     assert [one.kind for one in job.timeline()[:2]] == ["dispatched", "unblocked"]
 
 
-def test_the_first_failure_cancels_it(two):
-    job = follow(two)
+def test_first_failure_cancels_follower(two_predecessors):
+    job = dispatch_follower(two_predecessors)
     first, _ = claim()
-    end(first, FAILED)
+    settle_and_unblock(first, FAILED)
     sentence = f"Cancelled because job {first.id}, which it follows, has failed."
     assert str(job.why()[0]) == str(job.timeline()[-1]) == sentence
     with pytest.raises(JobWasCancelled, match=f"job {first.id}, which has failed"):
         job.wait(0)
 
 
-def test_even_if_failed_waits_for_all_and_runs(two):
+def test_even_if_failed_waits_for_all_and_runs(two_predecessors):
     async def report(context):
         return [
             list(map(list, await context.apredecessors())),
@@ -108,26 +111,26 @@ def test_even_if_failed_waits_for_all_and_runs(two):
         ]
 
     with temporary_task(report, name="tests.report", takes_context=True) as task:
-        job, _ = task.using(after=two, even_if_failed=True).dispatch()
+        job, _ = task.using(after=two_predecessors, even_if_failed=True).dispatch()
         first, second = claim()
-        assert (end(second, FAILED), end(first)) == (0, 1)
+        assert (settle_and_unblock(second, FAILED), settle_and_unblock(first)) == (0, 1)
         run_jobs()
     ended = [[first.id, "succeeded", 7], [second.id, "failed", None]]
     assert job.wait(0) == [ended, [7, None]]
 
 
-def test_a_failed_attempt_is_no_failure():
-    job = follow(fail.using(max_attempts=2).dispatch())
+def test_failed_attempt_does_not_cancel_follower():
+    job = dispatch_follower(fail.using(max_attempts=2).dispatch())
     run_jobs()
     assert state(job) == "blocked"
     run_jobs(through=600, raises=False)
     assert state(job) == "cancelled"
 
 
-def test_the_dispatch_decides_about_jobs_that_have_ended():
+def test_dispatch_resolves_finished_predecessors():
     for after in JobFactory(succeeded=True), Group("empty"), []:
-        assert state(follow(after)) == "pending"
-    assert state(follow(JobFactory(failed=True))) == "cancelled"
+        assert state(dispatch_follower(after)) == "pending"
+    assert state(dispatch_follower(JobFactory(failed=True))) == "cancelled"
 
 
 def test_results_are_in_the_order_of_after(collect):
@@ -142,7 +145,7 @@ def test_results_are_in_the_order_of_after(collect):
 
 
 @pytest.mark.django_db(transaction=False)
-def test_chains_fan_out_and_in_inside_the_transaction_of_a_test(collect):
+def test_chain_fan_out_and_fan_in_inside_test_transaction(collect):
     inner = chain(add.spec(2, 0), collect.spec())
     *_, last = dispatch(
         chain(add.spec(1, 0), [], [collect.spec(), *inner], collect.spec())
@@ -162,7 +165,7 @@ def test_chains_fan_out_and_in_inside_the_transaction_of_a_test(collect):
     ],
 )
 @pytest.mark.django_db(transaction=False)
-def test_a_nested_chain_equals_the_flat_one(nested):
+def test_nested_chain_equals_flat_chain(nested):
     a, b = add.spec(1, 0), add.spec(2, 0)
     stages = a, b, [add.spec(3, 0), add.spec(4, 0)], add.using(after=b).spec(5, 0)
 
@@ -179,9 +182,9 @@ def test_a_nested_chain_equals_the_flat_one(nested):
     "verb, status",
     [("cancel", "cancelled"), ("remove", "removed"), ("delete", "removed")],
 )
-def test_a_whole_chain_is_cancelled_and_names_the_first_job(verb, status):
-    first, *_, third, last = links(4)
-    cleanup = follow(last, even_if_failed=True)
+def test_cancel_propagates_through_chain_and_names_first_job(verb, status):
+    first, *_, third, last = dispatch_chain(4)
+    cleanup = dispatch_follower(last, even_if_failed=True)
     getattr(Job.objects.filter(pk=first.pk), verb)()
     if verb == "delete":
         Job.objects.start_after_groups()
@@ -191,20 +194,20 @@ def test_a_whole_chain_is_cancelled_and_names_the_first_job(verb, status):
     assert ids(claim()) == [cleanup.pk]
 
 
-def test_a_chain_is_cancelled_with_few_statements_for_each_link():
-    first, *_ = links(20)
+def test_cancelling_chain_takes_few_statements_per_link():
+    first, *_ = dispatch_chain(20)
     with statements() as seen:
         first.cancel()
     assert not Job.objects.pending().exists()
     assert len(seen) < 3 * 20
 
 
-def test_a_worker_goes_on_where_a_look_ran_out_of_time(monkeypatch):
+def test_worker_resumes_check_that_ran_out_of_time(monkeypatch):
     monkeypatch.setattr(followers, "ROWS", 2)
     monkeypatch.setattr(groups, "CALLER_SECONDS", 0)
     for name in "_FOLLOWER_SECONDS", "_PAUSE", "_GROUP_PAUSE_FACTOR":
         monkeypatch.setattr(dependency_checker, name, 0)
-    others, (first, *_, last) = links(5), links(9)
+    others, (first, *_, last) = dispatch_chain(5), dispatch_chain(9)
     first.cancel()
     checker = dependency_checker.GroupChecker("default")
     checker.look()
@@ -214,83 +217,86 @@ def test_a_worker_goes_on_where_a_look_ran_out_of_time(monkeypatch):
     assert (state(last), state(others[-1])) == ("cancelled", "blocked")
 
 
-def test_a_long_sweep_does_not_hold_up_a_chain(monkeypatch):
+def test_long_sweep_does_not_delay_chain(monkeypatch):
     monkeypatch.setattr(followers, "ROWS", 2)
     monkeypatch.setattr(dependency_checker, "_FOLLOWER_SECONDS", 0)
-    _, (first, _) = links(6), links(2)
+    _, (first, _) = dispatch_chain(6), dispatch_chain(2)
     Job.objects.settle([(claim()[-1], SUCCEEDED)])
     checker = dependency_checker.GroupChecker("default")
     checker.note_outcomes([first.pk])
     assert checker.look() == 1
 
 
-def test_a_look_after_an_outcome_reads_no_other_followers(monkeypatch):
+def test_check_after_outcome_reads_no_other_followers(monkeypatch):
     monkeypatch.setattr(followers, "ROWS", 2)
     counts = []
     for length in 3, 12:
         Job.objects.all().delete()
-        links(length)
-        [held] = claim()
+        dispatch_chain(length)
+        [claimed] = claim()
         with statements() as seen:
-            assert end(held) == 1
+            assert settle_and_unblock(claimed) == 1
         counts.append(len(seen))
     assert counts[0] == counts[1]
 
 
-def test_a_cancelled_or_superseded_follower_stays_cancelled():
+def test_cancelled_or_superseded_follower_stays_cancelled():
     first, key = JobFactory(), Concurrency("k", supersedes=True)
-    follow(first).cancel()
-    _, newer = follow(first, concurrency=key), follow(first, concurrency=key)
-    end(*claim())
+    dispatch_follower(first).cancel()
+    _, newer = (
+        dispatch_follower(first, concurrency=key),
+        dispatch_follower(first, concurrency=key),
+    )
+    settle_and_unblock(*claim())
     assert ids(claim()) == [newer.pk]
     assert not GroupWait.objects.exists()
 
 
-def test_a_follower_expires_as_it_waits_and_cancels_the_rest_of_its_chain():
-    job = follow(add.using(delay=120).dispatch(1, 2), expires=60)
-    last = follow(job)
+def test_expired_follower_cancels_rest_of_chain():
+    job = dispatch_follower(add.using(delay=120).dispatch(1, 2), expires=60)
+    last = dispatch_follower(job)
     assert len(run_jobs(through=600)) == 1
     assert job.why()[0].data["reason"] == "expired"
     assert last.why()[0].data["job"] == job.pk
     assert not GroupWait.objects.exists()
 
 
-def test_nothing_else_starts_it():
-    job = follow(JobFactory(leased=True), delay=60)
+def test_manual_actions_do_not_start_blocked_follower():
+    job = dispatch_follower(JobFactory(leased=True), delay=60)
     Job.objects.filter(pk=job.pk).run_now()
     Job.objects.filter(pk=job.pk).change(queue="night", args=[3, 4])
     with pytest.raises(JobNotRunnable, match="It follows"):
         run_job(job.pk)
     assert claim() == []
     assert {one.name: one.blocked for one in figures("default").queues}["night"] == 1
-    # The waits that release 0.1.0 reads.
+    # Release 0.1.0 reads the GroupWait rows that have a group, so there must be none.
     assert not GroupWait.objects.filter(group__gt="").exists()
 
 
-# Retries by hand, and dedup ids
+# --- Manual retries and dedup ids
 
 
-def test_a_retried_chain_runs_in_order():
-    jobs = links(3)
-    end(*claim(), FAILED)
+def test_retried_chain_runs_in_order():
+    jobs = dispatch_chain(3)
+    settle_and_unblock(*claim(), FAILED)
     jobs[1].retry()
     assert state(jobs[1]) == "cancelled"
     Job.objects.all().retry()
     for job in jobs:
-        [held] = claim()
-        assert held.id == job.pk
-        end(held)
+        [claimed] = claim()
+        assert claimed.id == job.pk
+        settle_and_unblock(claimed)
 
 
-def test_a_follower_that_regains_its_dedup_id_waits_again():
-    job = follow(JobFactory(), dedup="a")
+def test_follower_that_regains_dedup_id_waits_again():
+    job = dispatch_follower(JobFactory(), dedup="a")
     job.cancel()
     add.using(dedup="a").dispatch(1, 2).job.cancel()
     job.retry()
     assert state(job) == "blocked"
 
 
-def test_a_follower_that_has_run_is_retried_without_its_predecessor(collect):
+def test_finished_follower_is_retried_without_predecessor(collect):
     first, plain, reader = dispatch(
         chain(add.spec(1, 2), [add.spec(1, 2), collect.spec()])
     )
@@ -302,16 +308,16 @@ def test_a_follower_that_has_run_is_retried_without_its_predecessor(collect):
     assert row(reader)["errors"][-1]["exception_class"].endswith("JobGone")
 
 
-def test_it_snoozes_while_a_predecessor_is_run_again(two, collect):
-    job, _ = collect.using(after=two, priority=1).dispatch()
-    for held in claim():
-        end(held)
-    Job.objects.filter(pk=held.id).retry()
+def test_follower_snoozes_while_predecessor_is_retried(two_predecessors, collect):
+    job, _ = collect.using(after=two_predecessors, priority=1).dispatch()
+    for claimed in claim():
+        settle_and_unblock(claimed)
+    Job.objects.filter(pk=claimed.id).retry()
     assert run_jobs(through=60)[0].word == "snoozed"
     assert job.wait(0) == [7, 2]
 
 
-def test_it_follows_the_holder_of_a_dedup_id(collect):
+def test_follower_waits_for_holder_of_dedup_id(collect):
     add.using(dedup="a").dispatch(5, 0)
     stages = add.using(dedup="a").spec(1, 0), collect.using(dedup="b").spec()
     _, job = dispatch(chain(*stages))
@@ -323,11 +329,13 @@ def test_it_follows_the_holder_of_a_dedup_id(collect):
 # Retention
 
 
-def test_results_are_kept_until_the_follower_has_ended(two, collect, settings):
+def test_results_are_kept_until_the_follower_has_ended(
+    two_predecessors, collect, settings
+):
     settings.LEASEQUEUE = {"RETENTION": 0}
-    job, _ = collect.using(after=two).dispatch()
+    job, _ = collect.using(after=two_predecessors).dispatch()
     plain = JobFactory()
-    Job.objects.settle([(held, SUCCEEDED) for held in claim()])
+    Job.objects.settle([(claimed, SUCCEEDED) for claimed in claim()])
     assert row(plain) is None
     assert Job.objects.prune(dry_run=True) == Job.objects.prune() == {}
     assert len(Job.objects.group("g").remove().busy) == 2
@@ -337,10 +345,10 @@ def test_results_are_kept_until_the_follower_has_ended(two, collect, settings):
     assert not Dependency.objects.exists()
 
 
-def test_a_predecessor_is_removed_together_with_its_follower():
-    follow(JobFactory(succeeded=True))
-    done = Job.objects.all().remove()
-    assert (len(done.removed), done.busy) == (2, set())
+def test_predecessor_is_removed_together_with_follower():
+    dispatch_follower(JobFactory(succeeded=True))
+    result = Job.objects.all().remove()
+    assert (len(result.removed), result.busy) == (2, set())
 
 
 # Errors
@@ -362,7 +370,7 @@ def test_a_predecessor_is_removed_together_with_its_follower():
     ],
 )
 @pytest.mark.django_db(transaction=False)
-def test_wrong_options_store_nothing(options, error, message):
+def test_invalid_after_options_store_nothing(options, error, message):
     with pytest.raises(error, match=message):
         add.using(**options).dispatch(1, 2)
     with pytest.raises(error, match=message):
@@ -383,12 +391,12 @@ def test_wrong_options_store_nothing(options, error, message):
     ],
 )
 @pytest.mark.django_db(transaction=False)
-def test_a_chain_that_could_never_run_is_refused(first, second, message):
+def test_chain_that_could_never_run_is_rejected(first, second, message):
     with pytest.raises(ValueError, match=message):
         dispatch(chain(add.using(**first).spec(1, 2), add.using(**second).spec(1, 2)))
 
 
-def indexing(**options):
+def superseding_spec(**options):
     key = Concurrency("k", supersedes=True)
     return add.using(concurrency=key, **options).spec(1, 2)
 
@@ -396,19 +404,19 @@ def indexing(**options):
 @pytest.mark.parametrize(
     "specs",
     [
-        lambda: chain(indexing(), add.spec(1, 2), indexing()),
-        lambda: chain([indexing(), indexing()], add.spec(1, 2)),
-        lambda: [indexing(group="g"), indexing(after=Group("g"))],
-        lambda: [indexing(after=Group("g")), indexing(group="g")],
+        lambda: chain(superseding_spec(), add.spec(1, 2), superseding_spec()),
+        lambda: chain([superseding_spec(), superseding_spec()], add.spec(1, 2)),
+        lambda: [superseding_spec(group="g"), superseding_spec(after=Group("g"))],
+        lambda: [superseding_spec(after=Group("g")), superseding_spec(group="g")],
         lambda: [
             add.using(after=Group("g")).spec(1, 2),
-            *chain(indexing(), add.using(group="g").spec(1, 2)),
-            indexing(group="g"),
+            *chain(superseding_spec(), add.using(group="g").spec(1, 2)),
+            superseding_spec(group="g"),
         ],
     ],
 )
 @pytest.mark.django_db(transaction=False)
-def test_a_workflow_that_supersedes_itself_is_refused(specs):
+def test_workflow_that_supersedes_itself_is_rejected(specs):
     with pytest.raises(ValueError, match="would supersede spec"):
         dispatch(specs())
     assert not Job.objects.exists()
@@ -417,15 +425,21 @@ def test_a_workflow_that_supersedes_itself_is_refused(specs):
 @pytest.mark.parametrize(
     "specs",
     [
-        lambda: chain(indexing(), add.using(concurrency="k").spec(1, 2)),
-        lambda: chain(indexing(), add.spec(1, 2)) + chain(indexing(), add.spec(1, 2)),
-        lambda: chain([indexing(dedup="a"), indexing(dedup="a")], add.spec(1, 2)),
+        lambda: chain(superseding_spec(), add.using(concurrency="k").spec(1, 2)),
+        lambda: (
+            chain(superseding_spec(), add.spec(1, 2))
+            + chain(superseding_spec(), add.spec(1, 2))
+        ),
         lambda: chain(
-            [indexing(), indexing()], add.using(even_if_failed=True).spec(1, 2)
+            [superseding_spec(dedup="a"), superseding_spec(dedup="a")], add.spec(1, 2)
+        ),
+        lambda: chain(
+            [superseding_spec(), superseding_spec()],
+            add.using(even_if_failed=True).spec(1, 2),
         ),
     ],
 )
-def test_superseding_that_lets_the_last_job_run_is_accepted(specs):
+def test_superseding_is_accepted_if_last_job_can_run(specs):
     *_, last = dispatch(specs())
     run_jobs()
     assert state(last) == "succeeded"
@@ -433,7 +447,7 @@ def test_superseding_that_lets_the_last_job_run_is_accepted(specs):
 
 @pytest.mark.parametrize("form", ["job", "dispatch", "queryset", "list"])
 @pytest.mark.django_db(transaction=False)
-def test_a_stranger_with_the_id_of_a_predecessor_is_not_followed(form):
+def test_other_job_with_reused_predecessor_id_is_not_followed(form):
     old = add.dispatch(1, 2)
     jobs = Job.objects.filter(pk=old.job.pk)
     forms = {
@@ -442,33 +456,33 @@ def test_a_stranger_with_the_id_of_a_predecessor_is_not_followed(form):
         "queryset": jobs,
         "list": [old.job.pk, *jobs],
     }
-    follow(forms[form]).cancel()
+    dispatch_follower(forms[form]).cancel()
     jobs.all().update(nonce=old.job.nonce + 1)
     with pytest.raises(JobGone):
-        follow(forms[form])
+        dispatch_follower(forms[form])
     with pytest.raises(JobGone):
         dispatch(chain(add.spec(1, 2), add.using(after=forms[form]).spec(1, 2)))
     assert Job.objects.count() == 2
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_a_queryset_of_another_database_is_refused():
+def test_queryset_of_other_database_is_rejected():
     JobFactory(using="other")
     with pytest.raises(ValueError, match="of database 'other'"):
-        follow(Job.objects.using("other").all())
+        dispatch_follower(Job.objects.using("other").all())
 
 
-def test_wrong_groups_stages_and_databases():
+def test_invalid_group_stage_and_database_are_rejected():
     with pytest.raises(ValueError, match="label"):
         Group("")
     with pytest.raises(TypeError, match=r"task\.spec"):
         chain(add)
     with pytest.raises(ValueError, match="of database 'default'"):
-        follow(JobFactory(), database="other")
+        dispatch_follower(JobFactory(), database="other")
 
 
-def test_a_look_that_ends_at_any_statement_loses_nothing():
-    good, bad = follow(JobFactory()), follow(JobFactory())
+def test_interrupted_follower_check_loses_nothing():
+    good, bad = dispatch_follower(JobFactory()), dispatch_follower(JobFactory())
     Job.objects.settle(list(zip(claim(), [SUCCEEDED, FAILED], strict=True)))
     for passed in range(50):
         try:
@@ -481,7 +495,7 @@ def test_a_look_that_ends_at_any_statement_loses_nothing():
     assert (state(good), state(bad)) == ("pending", "cancelled")
 
 
-# Other ways in
+# --- Other entry points
 
 
 def test_immediate(settings, collect):
@@ -494,13 +508,13 @@ def test_immediate(settings, collect):
     assert job.wait(0) == [4]
 
 
-def test_the_command_line():
+def test_jobs_command_shows_followers():
     def jobs(*arguments):
         call_command("jobs", *arguments, stdout=(out := StringIO()))
         return out.getvalue()
 
     first, _ = JobFactory(group="g"), JobFactory(group="g", succeeded=True)
-    job = follow([first, Group("g")])
+    job = dispatch_follower([first, Group("g")])
     assert f"{first.pk}, 'g'" in jobs("show", job.pk)
     assert json.loads(jobs("show", first.pk, "--json"))["followers"] == [job.pk]
     assert "Finished jobs: 1 of 2." in jobs("group", "g")
@@ -509,13 +523,13 @@ def test_the_command_line():
         jobs("group", "")
 
 
-def test_a_stranger_with_the_id_of_an_enqueued_result_is_not_followed(settings):
+def test_other_job_with_reused_task_result_id_is_not_followed(settings):
     pytest.importorskip("django.tasks")
     from tests.support.tasks.django_tasks import answer
 
     settings.LEASEQUEUE = {"TASK_MODULES": ["tests.support.tasks.django_tasks"]}
     result = answer.enqueue()
-    follow(result)
+    dispatch_follower(result)
     Job.objects.filter(pk=result.id).update(nonce=-1)
     with pytest.raises(JobGone):
-        follow(result)
+        dispatch_follower(result)

@@ -1,4 +1,7 @@
-"""A process that a hook forks ends where it leaves the hook, and runs nothing of the worker's."""
+"""Tests that a process forked in a hook exits when it leaves the hook.
+
+The forked process must not go on to run the worker's code.
+"""
 
 import contextlib
 import os
@@ -32,33 +35,34 @@ pytestmark = [
     pytest.mark.skipif(not hasattr(os, "fork"), reason="nothing forks here"),
 ]
 
-# Exit statuses of the copies.
-statuses = []
-# Of one that has come back to the test.
-CAME_BACK = 99
+# The exit codes of the forked processes.
+exit_codes = []
+# The exit code of a forked process that wrongly returned to the test.
+EXIT_FORK_RETURNED = 99
 
 
 @pytest.fixture(autouse=True)
-def none_yet():
-    statuses.clear()
+def clear_exit_codes():
+    exit_codes.clear()
 
 
 @contextlib.contextmanager
-def no_copy_comes_back():
+def exit_if_forked():
     before = os.getpid()
     try:
         yield
     finally:
         if os.getpid() != before:
-            os._exit(CAME_BACK)
+            os._exit(EXIT_FORK_RETURNED)
 
 
 def fork(*_, **__):
     pid = os.fork()
     if pid:
-        statuses.append(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+        exit_codes.append(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
         return
-    # One that goes on waits for threads that it does not have.
+    # A forked process that keeps running would wait forever for threads it doesn't
+    # have, so set an alarm.
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.alarm(120)
 
@@ -93,16 +97,16 @@ async def aforks(context):
     fork()
 
 
-def give():
+def return_x():
     return "x"
 
 
-async def agive():
+async def async_return_x():
     return "x"
 
 
 @contextlib.contextmanager
-def receiving(signal, receiver):
+def connected_receiver(signal, receiver):
     signal.connect(receiver, sender=Job)
     try:
         yield
@@ -110,50 +114,50 @@ def receiving(signal, receiver):
         signal.disconnect(receiver, sender=Job)
 
 
-def within(*names):
+def with_middleware(*names):
     listed = [f"{__name__}.{name}" for name in names]
     return override_settings(LEASEQUEUE={"MIDDLEWARE": listed})
 
 
-def test_in_a_receiver_of_job_started_it_does_not_run_the_task():
+def test_fork_in_job_started_receiver_does_not_run_task():
     job = claimed()
-    with registered(give), receiving(job_started, fork), no_copy_comes_back():
+    with registered(return_x), connected_receiver(job_started, fork), exit_if_forked():
         outcome = runner.run(job, context_of(job), partial(callbacks.started, job))
-    assert (outcome, statuses) == (Succeeded('"x"'), [0])
+    assert (outcome, exit_codes) == (Succeeded('"x"'), [0])
 
 
 @pytest.mark.parametrize("manager", ["forks_before", "forks_after"])
-def test_in_middleware(manager):
-    with within(manager), no_copy_comes_back():
-        outcome = run(give)
-    assert (outcome, statuses) == (Succeeded('"x"'), [0])
+def test_fork_in_middleware(manager):
+    with with_middleware(manager), exit_if_forked():
+        outcome = run(return_x)
+    assert (outcome, exit_codes) == (Succeeded('"x"'), [0])
 
 
 @pytest.mark.parametrize("go", [run, arun])
-def test_in_middleware_of_an_async_task(go):
-    with within("aforks", "forks_before"), no_copy_comes_back():
-        outcome = go(agive)
-    assert (outcome, statuses) == (Succeeded('"x"'), [0, 0, 0])
+def test_fork_in_middleware_of_async_task(go):
+    with with_middleware("aforks", "forks_before"), exit_if_forked():
+        outcome = go(async_return_x)
+    assert (outcome, exit_codes) == (Succeeded('"x"'), [0, 0, 0])
 
 
 @pytest.mark.parametrize(
     ("callback", "status"), [(fork, 0), (fork_and_raise, 1), (afork, 0)]
 )
-def test_in_a_callback(callback, status):
+def test_fork_in_callback(callback, status):
     job = claimed()
-    with registered(give, on_success=callback), no_copy_comes_back():
+    with registered(return_x, on_success=callback), exit_if_forked():
         call_all(job, registry.get(NAME), Succeeded('"x"'))
-    assert statuses == [status]
+    assert exit_codes == [status]
 
 
-def test_in_a_receiver_of_job_settled():
+def test_fork_in_job_settled_receiver():
     job = claimed()
-    with receiving(job_settled, fork), no_copy_comes_back():
+    with connected_receiver(job_settled, fork), exit_if_forked():
         call_all(job, None, Succeeded('"x"'))
-    assert statuses == [0]
+    assert exit_codes == [0]
 
 
-def test_after_the_commit_of_an_atomic_task():
+def test_fork_in_on_commit_of_atomic_task():
     JobFactory(task=NAME, args=[], kwargs={})
     job = claim()
 
@@ -163,8 +167,8 @@ def test_after_the_commit_of_an_atomic_task():
     def settle(job, outcome):
         return Job.objects.settle([(job, outcome)], with_writes=True)[0]
 
-    with registered(task, atomic=True), no_copy_comes_back():
+    with registered(task, atomic=True), exit_if_forked():
         ended = atomic.run_and_settle(
             job, context_of(job), using="default", settle=settle
         )
-    assert (ended.outcome, statuses) == (Succeeded("null"), [0])
+    assert (ended.outcome, exit_codes) == (Succeeded("null"), [0])

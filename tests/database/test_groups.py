@@ -1,4 +1,4 @@
-"""Jobs that wait for a group: which start when, and that nothing else pays for it."""
+"""Tests for jobs that wait for a group with `after_group`."""
 
 import datetime as dt
 
@@ -24,142 +24,142 @@ FAILED = Failed(ERROR)
 MINUTE = dt.timedelta(minutes=1)
 
 
-def member(**fields):
+def create_member(**fields):
     return JobFactory(group="g", **fields)
 
 
-def after(done="g", **options):
+def dispatch_after_group(done="g", **options):
     return add.using(after_group=done, **options).dispatch(1, 2).job
 
 
-def look(seen=None):
+def check_groups(seen=None):
     with guarded():
         return Job.objects.start_after_groups(seen)
 
 
-def may_start(job):
-    """Whether it was started, with nothing left of its wait."""
+def is_unblocked(job):
+    """Return whether the job is unblocked, asserting that a blocked job has a GroupWait."""
     blocked, waits = row(job)["blocked"], GroupWait.objects.filter(pk=job.pk).exists()
     assert waits or not blocked
     return not blocked
 
 
-def test_it_is_claimed_once_the_last_job_has_ended():
-    [first, second], job = JobFactory.create_batch(2, group="g"), after()
+def test_job_is_claimed_after_last_group_member_finishes():
+    [first, second], job = JobFactory.create_batch(2, group="g"), dispatch_after_group()
     assert row(job)["blocked"] == Blocked.AWAITS_GROUP
     assert Job.objects.get(pk=job.pk).after_group == job.after_group == "g"
     held = claim()
     assert ids(held) == [first.pk, second.pk]
     Job.objects.settle([(held[0], Succeeded())])
-    assert look() == GroupCheck(0, others_wait=True)
+    assert check_groups() == GroupCheck(0, others_wait=True)
     assert claim() == []
     Job.objects.settle([(held[1], FAILED)])
-    assert look() == GroupCheck(1, others_wait=False)
+    assert check_groups() == GroupCheck(1, others_wait=False)
     assert ids(claim()) == [job.pk]
-    assert may_start(job)
-    assert look() == GroupCheck(0, others_wait=False)
+    assert is_unblocked(job)
+    assert check_groups() == GroupCheck(0, others_wait=False)
 
 
 @pytest.mark.parametrize(
     "traits", [{}, {"scheduled": True}, {"blocked": 1}, {"leased": True}]
 )
-def test_whatever_is_not_final_is_waited_for(traits):
-    member(**traits)
-    job = after()
-    look()
-    assert not may_start(job)
+def test_unfinished_member_is_waited_for(traits):
+    create_member(**traits)
+    job = dispatch_after_group()
+    check_groups()
+    assert not is_unblocked(job)
 
 
 @pytest.mark.parametrize("traits", ["succeeded", "failed", "cancelled"])
-def test_what_has_ended_is_not(traits):
-    """A group that is done already, or has no jobs, is looked at by the dispatch itself."""
-    member(**{traits: True})
+def test_finished_member_is_not_waited_for(traits):
+    """The dispatch itself detects a group that is empty or has already finished."""
+    create_member(**{traits: True})
     JobFactory(group="G")
-    assert may_start(after())
-    assert may_start(after("none"))
+    assert is_unblocked(dispatch_after_group())
+    assert is_unblocked(dispatch_after_group("none"))
 
 
-def test_a_failed_attempt_is_no_end():
-    member(max_attempts=2)
-    job = after()
+def test_member_awaiting_retry_is_waited_for():
+    create_member(max_attempts=2)
+    job = dispatch_after_group()
     [held] = claim()
     Job.objects.settle([(held, RetryLater(MINUTE, ERROR))])
-    look()
-    assert not may_start(job)
+    check_groups()
+    assert not is_unblocked(job)
 
 
-def test_a_job_that_is_added_while_others_run_is_waited_for():
-    member()
-    job = after()
+def test_member_added_while_others_run_is_waited_for():
+    create_member()
+    job = dispatch_after_group()
     [held] = claim()
-    added = member()
+    added = create_member()
     Job.objects.settle([(held, Succeeded())])
-    look()
-    assert not may_start(job)
+    check_groups()
+    assert not is_unblocked(job)
     Job.objects.filter(pk=added.pk).cancel()
-    assert may_start(job)
+    assert is_unblocked(job)
 
 
-def test_one_that_is_run_again_before_the_others_have_ended_is_waited_for():
-    ended, other = member(succeeded=True), member()
-    job = after()
+def test_member_retried_before_group_finishes_is_waited_for():
+    ended, other = create_member(succeeded=True), create_member()
+    job = dispatch_after_group()
     Job.objects.filter(pk=ended.pk).retry()
     Job.objects.filter(pk=other.pk).cancel()
-    assert not may_start(job)
+    assert not is_unblocked(job)
 
 
-def test_afterwards_it_does_not_start_again():
-    """Once for each dispatch, whatever is added to the group later."""
-    member(succeeded=True)
-    job = after()
+def test_job_does_not_run_again_when_group_grows():
+    """Each dispatch runs once, whatever is added to the group later."""
+    create_member(succeeded=True)
+    job = dispatch_after_group()
     [held] = claim()
     Job.objects.settle([(held, Succeeded())])
-    added = member()
-    again = after()
+    added = create_member()
+    again = dispatch_after_group()
     Job.objects.filter(pk=added.pk).cancel()
-    assert may_start(again)
+    assert is_unblocked(again)
     assert row(job)["status"] == "succeeded"
 
 
-def test_a_removed_job_is_not_waited_for():
-    gone = member()
-    job = after()
+def test_deleted_member_is_not_waited_for():
+    gone = create_member()
+    job = dispatch_after_group()
     Job.objects.filter(pk=gone.pk).delete()
-    assert look().started == 1
-    assert may_start(job)
+    assert check_groups().started == 1
+    assert is_unblocked(job)
 
 
-def test_in_a_transaction_it_waits_for_what_is_dispatched_beside_it():
+def test_member_dispatched_in_same_transaction_is_waited_for():
     with transaction.atomic():
-        job = after()
+        job = dispatch_after_group()
         other = add.using(group="g").dispatch(1, 2).job
-    assert not may_start(job)
+    assert not is_unblocked(job)
     with transaction.atomic():
         Job.objects.filter(pk=other.pk).cancel()
-        assert not may_start(job)
-    assert may_start(job)
+        assert not is_unblocked(job)
+    assert is_unblocked(job)
 
 
-def test_a_rollback_leaves_nothing():
+def test_rollback_leaves_no_job_or_wait():
     with pytest.raises(ZeroDivisionError), transaction.atomic():
-        after()
+        dispatch_after_group()
         raise ZeroDivisionError
     assert not Job.objects.exists()
     assert not GroupWait.objects.exists()
 
 
-def test_it_may_be_of_a_group_itself():
-    """So that a third step waits for the second, which waits for the first."""
-    first = member()
-    second, third = after(group="h"), after("h")
+def test_waiting_job_can_belong_to_another_group():
+    """This lets a third stage wait for the second, which waits for the first."""
+    first = create_member()
+    second, third = dispatch_after_group(group="h"), dispatch_after_group("h")
     Job.objects.filter(pk=first.pk).cancel()
-    assert may_start(second)
-    assert not may_start(third)
+    assert is_unblocked(second)
+    assert not is_unblocked(third)
     Job.objects.filter(pk=second.pk).cancel()
-    assert may_start(third)
+    assert is_unblocked(third)
 
 
-def test_many_at_once(monkeypatch):
+def test_many_groups_are_checked_in_batches(monkeypatch):
     monkeypatch.setattr(groups, "ROWS", 2)
     monkeypatch.setattr(groups, "GROUPS", 2)
     others = [JobFactory(group=f"g{number}") for number in range(5)]
@@ -174,59 +174,59 @@ def test_many_at_once(monkeypatch):
     )
     seen, started = GroupState(), []
     for _ in range(4):
-        started.append(look(seen).started)
+        started.append(check_groups(seen).started)
     assert sum(started) == 15
-    assert all(may_start(dispatch.job) for dispatch in jobs)
+    assert all(is_unblocked(dispatch.job) for dispatch in jobs)
 
 
-def test_a_dispatch_that_another_answers_waits_for_nothing():
-    member()
+def test_skipped_dispatch_does_not_add_wait():
+    create_member()
     job = add.using(dedup="k").dispatch(1, 2).job
     same, outcome = add.using(dedup="k", after_group="g").dispatch(1, 2)
     assert (same.pk, outcome) == (job.pk, "skipped")
-    assert may_start(job)
+    assert is_unblocked(job)
     waiting = add.using(dedup="l", after_group="g").dispatch(1, 2).job
     assert add.using(dedup="l", after_group="g").dispatch(1, 2).job.pk == waiting.pk
-    assert not may_start(waiting)
+    assert not is_unblocked(waiting)
 
 
-def test_a_cancelled_one_that_is_run_again_by_hand_waits_no_more():
-    other, job = member(), after()
+def test_cancelled_job_no_longer_waits_after_manual_retry():
+    other, job = create_member(), dispatch_after_group()
     Job.objects.filter(pk=job.pk).cancel()
     assert row(job)["blocked"] == 0
     Job.objects.filter(pk=job.pk).retry()
     assert ids(claim()) == [other.pk, job.pk]
     Job.objects.filter(pk=other.pk).delete()
-    assert look() == GroupCheck(0, others_wait=False)
-    assert may_start(job)
+    assert check_groups() == GroupCheck(0, others_wait=False)
+    assert is_unblocked(job)
 
 
-def test_a_removed_one_leaves_no_wait():
-    member()
-    job, other = after(), after()
+def test_deleted_job_leaves_no_wait():
+    create_member()
+    job, other = dispatch_after_group(), dispatch_after_group()
     Job.objects.filter(pk=job.pk).delete()
     Job.objects.filter(pk=other.pk)._raw_delete("default")
     assert list(GroupWait.objects.values_list("pk", flat=True)) == [other.pk]
     Job.objects.all().delete()
-    look()
+    check_groups()
     assert not GroupWait.objects.exists()
 
 
-def test_a_locked_one_is_started_by_the_next_look():
+def test_locked_job_is_unblocked_by_next_check():
     if not connection.features.has_select_for_update:
         pytest.skip("one lock for the whole file")
-    other = member()
-    held, free = after(), after()
+    other = create_member()
+    held, free = dispatch_after_group(), dispatch_after_group()
     with locked([held]):
         Job.objects.filter(pk=other.pk).cancel()
-        assert not may_start(held)
-        assert may_start(free)
-    assert look() == GroupCheck(1, others_wait=False)
+        assert not is_unblocked(held)
+        assert is_unblocked(free)
+    assert check_groups() == GroupCheck(1, others_wait=False)
 
 
-def test_what_it_costs():
-    """A settle nothing at all, a look at nothing one statement, and at a group two more."""
-    member()
+def test_query_counts():
+    """Groups add no queries to a settle. A check takes one query, or two with a waiting job."""
+    create_member()
     [held] = claim()
     with statements() as with_group:
         Job.objects.settle([(held, Succeeded())])
@@ -237,18 +237,18 @@ def test_what_it_costs():
     assert len(with_group) == len(without)
     assert not [sql for sql in with_group if "groupwait" in sql]
     with statements() as sent:
-        look()
+        check_groups()
     assert len(sent) == 1
     JobFactory.create_batch(3, group="g")
-    after()
+    dispatch_after_group()
     seen = GroupState()
-    look(seen)
+    check_groups(seen)
     with statements() as sent:
-        look(seen)
+        check_groups(seen)
     assert len(sent) == 2
 
 
-def test_a_wait_for_its_own_group_is_refused():
+def test_waiting_for_own_group_is_rejected():
     with pytest.raises(ValueError, match="it would wait for itself"):
         add.using(group="g", after_group="g").dispatch(1, 2)
     for wrong in ("", "x" * 256, "a\0b"):

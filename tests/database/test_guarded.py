@@ -1,4 +1,4 @@
-"""Every write of a worker names its token: a stale one changes nothing, whatever the verb."""
+"""Tests that every worker write filters on its token, so a stale token changes nothing."""
 
 import uuid
 
@@ -22,7 +22,7 @@ from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, row
 from tests.support.token_guard import UnguardedWrite, guarded, problem
 
-SPENT = {"round": 1, "seconds": 1, "attempt": 1}
+STEP_FIELDS = {"round": 1, "seconds": 1, "attempt": 1}
 ERROR = {"exception_class": "builtins.ValueError", "message": "no", "at": "now"}
 OUTCOMES = [
     Succeeded("1"),
@@ -36,14 +36,14 @@ OUTCOMES = [
 
 
 def record_step(job, first):
-    """Return what the verbs return that have nothing to say."""
+    """Record a step. Return False if the lease was lost, as the other operations do."""
     try:
         return Job.objects.record_step(job, "a", "1", 0.5, first=first)
     except JobRunAborted:
         return False
 
 
-VERBS = {
+OPERATIONS = {
     "renew": lambda job: Job.objects.renew(job.token),
     "give back": lambda job: Job.objects.release(job.token),
     "give back one": lambda job: Job.objects.release(job.token, [job.id]),
@@ -67,8 +67,8 @@ def guard():
 
 
 @pytest.fixture(params=["claimed by another", "past", "within the buffer"])
-def stale(request):
-    """A job as its former holder knows it."""
+def stale_job(request):
+    """Return a claimed job whose lease is lost, expired or within its safety buffer."""
     JobFactory()
     [job] = claim()
     rows = Job.objects.filter(pk=job.id, processing_token=job.token)
@@ -81,46 +81,47 @@ def stale(request):
     return job
 
 
-@pytest.mark.parametrize("verb", VERBS)
-def test_a_stale_token_changes_nothing(stale, verb):
-    """Zero rows, and the answer says so."""
-    before = row(stale)
-    answer = VERBS[verb](stale)
-    assert row(stale) == before
+@pytest.mark.parametrize("verb", OPERATIONS)
+def test_stale_token_changes_nothing(stale_job, verb):
+    """No row changes, and the return value reports the failure."""
+    before = row(stale_job)
+    result = OPERATIONS[verb](stale_job)
+    assert row(stale_job) == before
     assert not Step.objects.exists()
-    match answer:
+    match result:
         case [settled]:
             assert settled.verdict is Verdict.LOST
             assert settled.holder == before["worker"]
         case set() | bool():
-            assert not answer
+            assert not result
         case _:
-            assert answer.renewed == set()
+            assert result.renewed == set()
 
 
-@pytest.mark.parametrize("verb", VERBS)
-def test_each_verb_names_the_token(verb):
-    """Of a lease that is held each write comes through under the guard."""
+@pytest.mark.parametrize("verb", OPERATIONS)
+def test_each_operation_filters_on_token(verb):
+    """With a valid lease, each write passes the guard against writes without a token."""
     JobFactory()
     [job] = claim()
-    # Else the same millisecond might renew it to the end that it has.
-    mine = Job.objects.filter(pk=job.id, processing_token=job.token)
-    mine.update(processing_until=DatabaseNow(200))
+    # Shorten the lease first. Otherwise, a renewal within the same millisecond would
+    # change nothing.
+    leased_row = Job.objects.filter(pk=job.id, processing_token=job.token)
+    leased_row.update(processing_until=DatabaseNow(200))
     before = row(job)
-    VERBS[verb](job)
+    OPERATIONS[verb](job)
     assert row(job) != before or Step.objects.exists()
     assert before["status"] == Status.RUNNING
 
 
-def test_the_guard_refuses_what_it_is_for():
-    """A write that names no token is refused before it is sent."""
+def test_guard_rejects_writes_without_token():
+    """A write that doesn't filter on a token is rejected before it's sent."""
     job = JobFactory(leased=True)
     for write in (
         lambda: Job.objects.filter(pk=job.pk).update(status=Status.SUCCEEDED),
         lambda: Job.objects.filter(status=Status.RUNNING).update(worker="x"),
         lambda: Job.objects.filter(pk=job.pk).delete(),
         lambda: job.save(),
-        lambda: job.steps.create(name="a", recorded_at=DatabaseNow(), **SPENT),
+        lambda: job.steps.create(name="a", recorded_at=DatabaseNow(), **STEP_FIELDS),
         lambda: job.steps.filter(round=1).update(result=2),
         lambda: job.steps.all().delete(),
     ):
@@ -129,8 +130,8 @@ def test_the_guard_refuses_what_it_is_for():
     assert row(job)["worker"] == "another worker"
 
 
-def test_the_guard_lets_through_harmless_writes():
-    """Claims name pending rows, pruners final ones; other tables are no affair of it."""
+def test_guard_allows_harmless_writes():
+    """Writes restricted to pending or finished jobs, and writes to other tables, are allowed."""
     pending = JobFactory()
     Job.objects.filter(pk=pending.pk, status=Status.PENDING).update(priority=1)
     Job.objects.filter(status__in=["failed", "succeeded"]).update(priority=1)

@@ -1,4 +1,4 @@
-"""The heartbeat: a worker's row, while it is there."""
+"""Tests for the heartbeat that maintains a running worker's row in the Worker table."""
 
 import os
 import socket
@@ -26,14 +26,14 @@ def time(monkeypatch):
     return time
 
 
-def present(*names):
+def heartbeat_for(*names):
     heartbeat = Heartbeat(options())
     for name in names:
         heartbeat.enter(name, 1, [])
     return heartbeat
 
 
-def test_the_row_tells_what_the_worker_is():
+def test_worker_row_describes_worker():
     heartbeat = Heartbeat(options(queues="mail,*", exclude="slow,bulk"))
     heartbeat.enter("host:1:a", 77, ["tests.tasks.add"])
     heartbeat.beat()
@@ -46,8 +46,8 @@ def test_the_row_tells_what_the_worker_is():
     assert worker.started_at == worker.last_seen_at
 
 
-def test_it_is_written_no_more_often_than_it_must(time, django_assert_num_queries):
-    heartbeat = present("a")
+def test_heartbeat_writes_at_most_once_per_interval(time, django_assert_num_queries):
+    heartbeat = heartbeat_for("a")
     heartbeat.beat()
     with django_assert_num_queries(0):
         heartbeat.beat()
@@ -58,8 +58,8 @@ def test_it_is_written_no_more_often_than_it_must(time, django_assert_num_querie
     assert worker.last_seen_at >= worker.started_at
 
 
-def test_058_a_row_that_was_removed_is_made_again(time):
-    heartbeat = present("a")
+def test_deleted_worker_row_is_recreated(time):
+    heartbeat = heartbeat_for("a")
     heartbeat.beat()
     Worker.objects.all().delete()
     time[0] += BEAT_EVERY
@@ -67,17 +67,17 @@ def test_058_a_row_that_was_removed_is_made_again(time):
     assert Worker.objects.get().name == "a"
 
 
-def test_rows_of_workers_that_vanished_are_removed_a_day_later():
+def test_rows_of_vanished_workers_are_deleted_after_one_day():
     for name, seconds in (("old", 90_000), ("lately", 80_000)):
-        present(name).beat()
+        heartbeat_for(name).beat()
         old = Worker.objects.filter(name=name)
         old.update(last_seen_at=DatabaseNow(-seconds))
-    present("new").beat()
+    heartbeat_for("new").beat()
     assert set(Worker.objects.values_list("name", flat=True)) == {"lately", "new"}
 
 
-def test_it_goes_with_the_worker():
-    heartbeat = present("a", "b")
+def test_row_is_deleted_when_worker_leaves():
+    heartbeat = heartbeat_for("a", "b")
     heartbeat.beat()
     heartbeat.leave("a")
     heartbeat.beat()
@@ -86,8 +86,8 @@ def test_it_goes_with_the_worker():
     assert not Worker.objects.exists()
 
 
-def test_one_that_enters_later_is_shown_at_once(time):
-    heartbeat = present("a")
+def test_new_worker_gets_row_immediately(time):
+    heartbeat = heartbeat_for("a")
     heartbeat.beat()
     heartbeat.enter("b", 2, [])
     heartbeat.beat()
@@ -95,7 +95,7 @@ def test_one_that_enters_later_is_shown_at_once(time):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_running_worker_has_a_row():
+def test_running_worker_has_row():
     worker = InProcess(options(), DrainProgress())
     with in_thread(worker.run):
         eventually(Worker.objects.exists)
@@ -104,7 +104,7 @@ def test_a_running_worker_has_a_row():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_each_child_has_a_row_by_the_name_that_its_jobs_show(monkeypatch, announcement):
+def test_each_child_has_row_matching_job_worker_name(monkeypatch, announcement):
     monkeypatch.setattr(os, "environ", worker_environment({}))
 
     def no_module(*args):

@@ -1,4 +1,4 @@
-"""job.timeline(): each kind of event, made by what makes it in life."""
+"""Tests for each type of event in job.timeline(), produced by the real operations."""
 
 import sys
 from datetime import datetime, timedelta
@@ -17,7 +17,7 @@ from django_leasequeue.jobs import events
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import RetryLater, Snoozed, Succeeded
 from django_leasequeue.testing import run_jobs
-from tests.admin.pages import step_of
+from tests.admin.pages import create_step
 from tests.support.factories import JobFactory
 from tests.support.job_rows import WORKER, claim, temporary_task
 from tests.support.scheduling import HALF, STEP, a_schedule, tick
@@ -26,31 +26,33 @@ from tests.tasks import add
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def kinds(job):
-    """The kinds of a job's events, in order; those with times ascend."""
+def event_kinds(job):
+    """Return the kinds of the job's events, asserting that they are in time order."""
     events = job.timeline()
     times = [event.at for event in events if event.at is not None]
     assert times == sorted(times)
     return [event.kind.value for event in events]
 
 
-def told(job, kind):
-    """The words of the only event of this kind."""
+def event_description(job, kind):
+    """Return the description of the job's only event of this kind."""
     [event] = [event for event in job.timeline() if event.kind == kind]
     return event.words
 
 
-def settle(held, outcome=None):
-    Job.objects.settle([(held, outcome or Succeeded("1"))])
+def settle(claimed_job, outcome=None):
+    Job.objects.settle([(claimed_job, outcome or Succeeded("1"))])
 
 
-def test_a_job_that_simply_runs():
+def test_timeline_of_successful_job():
     job = add.dispatch(1, 2).job
-    assert kinds(job) == ["dispatched"]
-    [held] = claim()
-    assert kinds(job) == ["dispatched", "claimed", "lease_ends"]
-    assert told(job, Kind.CLAIMED) == f"Claimed by {WORKER}, for attempt 1."
-    settle(held)
+    assert event_kinds(job) == ["dispatched"]
+    [claimed_job] = claim()
+    assert event_kinds(job) == ["dispatched", "claimed", "lease_ends"]
+    assert (
+        event_description(job, Kind.CLAIMED) == f"Claimed by {WORKER}, for attempt 1."
+    )
+    settle(claimed_job)
     dispatched, claimed, succeeded = job.timeline()
     job.refresh_from_db()
     assert dispatched.at == job.created_at and str(dispatched) == "Dispatched."
@@ -61,7 +63,7 @@ def test_a_job_that_simply_runs():
     assert async_to_sync(job.atimeline)() == [dispatched, claimed, succeeded]
 
 
-def test_two_statements_and_one_before_it_runs():
+def test_timeline_takes_one_query_before_claim_and_two_after():
     job = add.dispatch(1, 2).job
     for count in (1, 2):
         with CaptureQueriesContext(connection) as sent:
@@ -70,16 +72,16 @@ def test_two_statements_and_one_before_it_runs():
         claim()
 
 
-def test_a_row_that_is_gone():
+def test_timeline_of_deleted_job_is_empty():
     job = add.dispatch(1, 2).job
     Job.objects.all().delete()
     assert job.timeline() == []
 
 
-# --- How it came to be
+# --- Dispatch events
 
 
-def test_by_whom():
+def test_dispatched_by():
     with dispatched_by("job 41"):
         job = add.dispatch(1, 2).job
     [event] = job.timeline()
@@ -87,48 +89,53 @@ def test_by_whom():
     assert event.data == {"by": "job 41", "job": 41}
 
 
-def test_by_a_schedule():
+def test_dispatched_by_schedule():
     schedule = a_schedule(every(hours=1, args=[1, 2], overlap="allow"), ago=STEP + HALF)
     [job] = tick(schedule).jobs
     event, *_ = job.timeline()
     assert event.words.startswith("Dispatched by the schedule “s”, for its tick at 20")
     assert event.data == {"schedule": "s", "tick": job.tick}
-    mine = Schedule.objects.filter(name="s")
-    [(plain, _)] = mine.run_now()
-    assert told(plain, Kind.DISPATCHED).endswith("“s” as an extra run.")
-    [(job, _)] = mine.run_now(by="ann")
-    assert told(job, Kind.DISPATCHED).endswith("“s” as an extra run, by ann.")
+    schedules = Schedule.objects.filter(name="s")
+    [(plain, _)] = schedules.run_now()
+    assert event_description(plain, Kind.DISPATCHED).endswith("“s” as an extra run.")
+    [(job, _)] = schedules.run_now(by="ann")
+    assert event_description(job, Kind.DISPATCHED).endswith(
+        "“s” as an extra run, by ann."
+    )
 
 
-def test_when_it_is_due():
+def test_due_events():
     job = add.using(delay=600).dispatch(1, 2).job
-    assert kinds(job) == ["dispatched", "due"]
-    assert told(job, Kind.DUE) == "Becomes due."
+    assert event_kinds(job) == ["dispatched", "due"]
+    assert event_description(job, Kind.DUE) == "Becomes due."
     with dispatched_by("ann"):
         Job.objects.filter(pk=job.pk).run_now()
-    assert kinds(job) == ["dispatched", "made_due"]
-    assert told(job, Kind.MADE_DUE) == "Rescheduled to run immediately by ann."
+    assert event_kinds(job) == ["dispatched", "made_due"]
+    assert (
+        event_description(job, Kind.MADE_DUE)
+        == "Rescheduled to run immediately by ann."
+    )
     delayed = JobFactory(created_at=DatabaseNow(-60))
-    assert told(delayed, Kind.DUE) == "Became due."
+    assert event_description(delayed, Kind.DUE) == "Became due."
 
 
-def test_dispatches_that_it_answered():
+def test_suppressed_dispatch_events():
     job = add.using(dedup="k").dispatch(1, 2).job
     for _ in range(2):
         add.using(dedup="k").dispatch(1, 2)
-    assert kinds(job) == ["dispatched", "suppressed"]
-    assert "2 later dispatches" in told(job, Kind.SUPPRESSED)
+    assert event_kinds(job) == ["dispatched", "suppressed"]
+    assert "2 later dispatches" in event_description(job, Kind.SUPPRESSED)
     claim()
     add.using(dedup=Dedup("k", rerun=True)).dispatch(1, 2)
-    assert "rerun_asked" in kinds(job)
+    assert "rerun_asked" in event_kinds(job)
 
 
-# --- Its runs
+# --- Run events
 
 
 @pytest.mark.parametrize("concurrency", [None, "k"])
 def test_retries(concurrency):
-    """Each attempt with when it began, and its traceback; claims of two statements too."""
+    """Each attempt has a start time and a traceback, with or without a concurrency key."""
 
     def fail():
         raise ConnectionError("no line")
@@ -139,23 +146,26 @@ def test_retries(concurrency):
         with pytest.raises(JobFailed):
             run_jobs(through=10)
     run = ["claimed", "attempt_failed"]
-    assert kinds(job) == ["dispatched", *run * 3, "failed"]
+    assert event_kinds(job) == ["dispatched", *run * 3, "failed"]
     failed = [event for event in job.timeline() if event.kind == Kind.ATTEMPT_FAILED]
     assert failed[1].words == "Attempt 2 failed: ConnectionError: no line"
     assert failed[1].detail.startswith("Traceback (most recent call last)")
     assert failed[1].data["exception_class"] == "builtins.ConnectionError"
     claimed = [event for event in job.timeline() if event.kind == Kind.CLAIMED]
     assert [event.data["attempt"] for event in claimed] == [1, 2, 3]
-    assert told(job, Kind.FAILED) == "Failed permanently after 3 of 3 attempts."
+    assert (
+        event_description(job, Kind.FAILED)
+        == "Failed permanently after 3 of 3 attempts."
+    )
 
 
-def test_what_waits_for_its_next_attempt():
-    """An error whose time is not known is told all the same."""
+def test_job_awaiting_retry():
+    """An error with an invalid timestamp is still shown."""
     job = add.dispatch(1, 2).job
     error = {"message": "m", "at": "no time", "attempt": 1}
     settle(*claim(), RetryLater(timedelta(600), error))
-    assert kinds(job) == ["dispatched", "attempt_failed", "claimed", "due"]
-    assert told(job, Kind.DUE) == "Next run is due."
+    assert event_kinds(job) == ["dispatched", "attempt_failed", "claimed", "due"]
+    assert event_description(job, Kind.DUE) == "Next run is due."
 
 
 @pytest.mark.parametrize(
@@ -165,35 +175,41 @@ def test_what_waits_for_its_next_attempt():
         ("exited with code 3", "."),
     ],
 )
-def test_a_worker_that_was_lost(how, more):
-    """The cause of its death, as its supervisor saw it."""
+def test_worker_lost_event(how, more):
+    """The event includes the cause of death that the supervisor observed."""
     job = add.dispatch(1, 2).job
     Job.objects.release(claim()[0].token, death=how)
-    assert kinds(job) == ["dispatched", "claimed", "worker_lost"]
-    assert told(job, Kind.WORKER_LOST) == f"Its worker {WORKER} was lost: {how}{more}"
+    assert event_kinds(job) == ["dispatched", "claimed", "worker_lost"]
+    assert (
+        event_description(job, Kind.WORKER_LOST)
+        == f"Its worker {WORKER} was lost: {how}{more}"
+    )
 
 
-def test_a_lease_that_ended():
-    """No progress was reported."""
+def test_expired_lease():
     job = add.dispatch(1, 2).job
     claim()
     Job.objects.update(processing_until=DatabaseNow(-1))
-    assert "expired without a renewal" in told(job, Kind.LEASE_ENDS)
+    assert "expired without a renewal" in event_description(job, Kind.LEASE_ENDS)
     claim()
-    assert kinds(job)[:4] == ["dispatched", "claimed", "worker_lost", "claimed"]
-    assert "its lease ended without a renewal" in told(job, Kind.WORKER_LOST)
+    assert event_kinds(job)[:4] == ["dispatched", "claimed", "worker_lost", "claimed"]
+    assert "its lease ended without a renewal" in event_description(
+        job, Kind.WORKER_LOST
+    )
 
 
-def test_a_lease_that_is_renewed():
+def test_renewed_lease():
     job = add.dispatch(1, 2).job
-    [held] = claim()
-    assert told(job, Kind.LEASE_ENDS).endswith("expires, unless it is renewed.")
+    [claimed_job] = claim()
+    assert event_description(job, Kind.LEASE_ENDS).endswith(
+        "expires, unless it is renewed."
+    )
     Job.objects.update(
         last_attempted_at=DatabaseNow(-timedelta(hours=1)),
         started_at=DatabaseNow(-timedelta(hours=1)),
         created_at=DatabaseNow(-timedelta(hours=1)),
     )
-    Job.objects.renew(held.token)
+    Job.objects.renew(claimed_job.token)
     event = job.timeline()[-1]
     assert event.words.endswith("renewed again.")
     assert event.at == Job.objects.get().processing_until
@@ -215,14 +231,14 @@ def test_a_lease_that_is_renewed():
         ("of a later release", "Released."),
     ],
 )
-def test_given_back(why, words):
+def test_released_event(why, words):
     job = add.dispatch(1, 2).job
     Job.objects.release(claim()[0].token, why=why)
-    assert kinds(job) == ["dispatched", "claimed", "released"]
-    assert told(job, Kind.RELEASED).startswith(words)
+    assert event_kinds(job) == ["dispatched", "claimed", "released"]
+    assert event_description(job, Kind.RELEASED).startswith(words)
 
 
-def test_taken_from_its_worker():
+def test_force_release_event():
     job = add.dispatch(1, 2).job
     for by in ("ann", ""):
         claim()
@@ -235,12 +251,12 @@ def test_taken_from_its_worker():
     ]
 
 
-def test_claims_of_which_nothing_is_kept():
-    """Snoozes leave no trace but their number, and the workers' names."""
+def test_unrecorded_claims_are_summarized():
+    """For snoozed runs, only the claim count and the workers' names are stored."""
     job = add.dispatch(1, 2).job
     for _ in range(4):
         settle(*claim(), Snoozed(timedelta(0)))
-    assert kinds(job) == ["dispatched", "claimed", "more_claims", "claimed"]
+    assert event_kinds(job) == ["dispatched", "claimed", "more_claims", "claimed"]
     event = job.timeline()[2]
     assert (event.at, event.data) == (None, {"count": 2, "workers": [WORKER]})
     assert event.words.startswith("In between it was claimed 2 more times")
@@ -278,7 +294,7 @@ def test_progress(said, words, detail):
     assert (event.kind, event.words, event.detail) == (Kind.PROGRESS, words, detail)
 
 
-# --- By hand
+# --- Manual actions
 
 
 def test_cancelled():
@@ -286,19 +302,22 @@ def test_cancelled():
         waiting, running = add.dispatch(1, 2).job, JobFactory(leased=True)
         Job.objects.filter(pk=waiting.pk).cancel()
         running.cancel()
-    assert kinds(waiting) == ["dispatched", "cancelled"]
-    assert told(waiting, Kind.CANCELLED) == "Cancelled by admin: ann."
-    words = told(running, Kind.CANCEL_REQUESTED)
+    assert event_kinds(waiting) == ["dispatched", "cancelled"]
+    assert event_description(waiting, Kind.CANCELLED) == "Cancelled by admin: ann."
+    words = event_description(running, Kind.CANCEL_REQUESTED)
     assert words == "Cancel requested by admin: ann."
-    old = JobFactory(cancelled=True)  # by a release that kept no events
-    assert kinds(old)[-2:] == ["cancel_requested", "cancelled"]
+    old = JobFactory(cancelled=True)  # by a version that stored no events
+    assert event_kinds(old)[-2:] == ["cancel_requested", "cancelled"]
 
 
-def test_retried_by_hand():
+def test_manual_retry():
     job = JobFactory(succeeded=True, result=None)
     with dispatched_by("ann"):
         job.retry()
-    assert told(job, Kind.RETRIED) == "Requeued by ann for a new round of attempts."
+    assert (
+        event_description(job, Kind.RETRIED)
+        == "Requeued by ann for a new round of attempts."
+    )
 
 
 def test_superseded():
@@ -307,41 +326,46 @@ def test_superseded():
         lambda number: number, name="newest", concurrency=concurrency
     ) as task:
         job, last = task.dispatch(1).job, task.dispatch(1).job
-    assert kinds(job) == ["dispatched", "superseded"]
-    assert told(job, Kind.SUPERSEDED) == f"Superseded by job {last.pk}."
+    assert event_kinds(job) == ["dispatched", "superseded"]
+    assert event_description(job, Kind.SUPERSEDED) == f"Superseded by job {last.pk}."
 
 
-# --- Whatever the row holds
+# --- Unusual row contents
 
 
 @pytest.mark.parametrize(
     "errors", ["x", 7, {}, [None, 7, "x", []], [{"at": "2026-01-01", "times": 2}]]
 )
-def test_errors_that_other_code_wrote(errors):
-    """Case 174: what can't be understood is told as it is."""
+def test_malformed_errors_column(errors):
+    """Error entries that can't be parsed don't break the timeline."""
     job = JobFactory(succeeded=True, errors=errors, events='{"kind": "later"}\n{')
-    assert kinds(job)[-1] == "succeeded"
+    assert event_kinds(job)[-1] == "succeeded"
 
 
 def test_as_json():
     job = JobFactory(leased=True)
     for event in job.timeline():
-        shown = event.as_dict()
-        assert shown["at"] is None or datetime.fromisoformat(shown["at"]) == event.at
-        assert all(not isinstance(value, datetime) for value in shown["data"].values())
+        serialized = event.as_dict()
+        assert (
+            serialized["at"] is None
+            or datetime.fromisoformat(serialized["at"]) == event.at
+        )
+        assert all(
+            not isinstance(value, datetime) for value in serialized["data"].values()
+        )
 
 
-def test_of_many_steps_the_newest(monkeypatch):
+def test_only_newest_steps_are_listed(monkeypatch):
     monkeypatch.setattr(sys.modules["django_leasequeue.history"], "MOST_STEPS", 2)
     job = JobFactory(succeeded=True)
     for name in ("eins", "zwei", "drei"):
-        step_of(job, name=name, worker="w")
+        create_step(job, name=name, worker="w")
     events = [event for event in job.timeline() if "step" in event.kind.value]
     assert [event.kind for event in events] == [Kind.MORE_STEPS, Kind.STEP, Kind.STEP]
     assert [event.data["name"] for event in events[1:]] == ["zwei", "drei"]
 
 
-def test_a_result_that_could_not_be_stored():
+def test_unstorable_result():
     with temporary_task(lambda: object(), name="tests.unstorable") as task:
         job, _ = task.dispatch()
         run_jobs(raises=False)

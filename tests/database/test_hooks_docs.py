@@ -1,4 +1,4 @@
-"""The Python of docs/hooks.md is run, on each database, and does what the text beside it says."""
+"""Tests that the Python examples in docs/hooks.md behave as documented."""
 
 import re
 import sys
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 @pytest.fixture
 def module(monkeypatch, settings):
-    """Where the snippets are run: a module that workers would find."""
+    """Yield a module for the examples to run in, which workers can discover."""
     monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
     module = ModuleType("tests.tasks.hooks")
     monkeypatch.setitem(sys.modules, module.__name__, module)
@@ -41,7 +41,7 @@ def drain():
         return str(error)
 
 
-def test_the_snippets(module, settings, capsys):
+def test_examples_run(module, settings, capsys):
     blocks = documents.blocks("python", documents.HOOKS)
     assert len(blocks) == 3
     for code in blocks:

@@ -1,4 +1,4 @@
-"""An old instance never acts on another job that has got its id."""
+"""Tests that a stale Job instance never acts on another job that reuses its id."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, row
 from tests.tasks import add
 
-MAKERS = {
+JOB_CREATORS = {
     "dispatch": lambda: add.dispatch(1, 2).job,
     "series": lambda: Job.objects.dispatch_many([add.spec(1, 2)] * 2)[0].job,
     "batch": lambda: (
@@ -20,10 +20,10 @@ MAKERS = {
 }
 
 
-@pytest.fixture(params=MAKERS)
-def old(request):
-    """A job whose row was lost, and whose id a new pending job has."""
-    job = MAKERS[request.param]()
+@pytest.fixture(params=JOB_CREATORS)
+def stale_job(request):
+    """Return a job whose row was deleted and whose id now belongs to a new pending job."""
+    job = JOB_CREATORS[request.param]()
     Job.objects.all().delete()
     Job.objects.filter(pk=add.dispatch(3, 4).job.pk).update(id=job.pk)
     return job
@@ -33,36 +33,36 @@ def finish():
     Job.objects.settle([(run, Succeeded("7")) for run in claim()])
 
 
-def test_cancel(old):
-    assert old.cancel() is False
-    assert (row(old)["status"], old.status) == ("pending", "pending")
+def test_cancel(stale_job):
+    assert stale_job.cancel() is False
+    assert (row(stale_job)["status"], stale_job.status) == ("pending", "pending")
 
 
-def test_retry(old):
+def test_retry(stale_job):
     finish()
     with pytest.raises(RetryRefused, match="gone"):
-        old.retry()
-    assert row(old)["round"] == 1
+        stale_job.retry()
+    assert row(stale_job)["round"] == 1
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
-def test_wait(old, has_ended):
+def test_wait(stale_job, has_ended):
     if has_ended:
         finish()
     with pytest.raises(JobGone):
-        old.wait(0)
+        stale_job.wait(0)
 
 
-def test_reads(old):
-    assert old.timeline() == []
+def test_reads(stale_job):
+    assert stale_job.timeline() == []
     with pytest.raises(Job.DoesNotExist):
-        old.refresh_from_db()
+        stale_job.refresh_from_db()
 
 
 @pytest.mark.parametrize(
     "instance", [lambda pk: Job(pk=pk), lambda pk: Job.objects.only("pk").get(pk=pk)]
 )
-def test_an_instance_that_knows_only_its_id_goes_by_that(instance):
+def test_instance_with_only_pk_matches_by_id(instance):
     job = instance(add.dispatch(1, 2).job.pk)
     assert job.cancel()
     assert job.status == "cancelled"
@@ -70,7 +70,7 @@ def test_an_instance_that_knows_only_its_id_goes_by_that(instance):
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("verb", ["retry", "cancel"])
-def test_a_job_that_is_removed_right_after_the_call(verb, monkeypatch):
+def test_job_deleted_right_after_operation(verb, monkeypatch):
     job = JobFactory(failed=verb == "retry")
     refresh = Job.refresh_from_db
 

@@ -1,4 +1,7 @@
-"""worker.child.idle and db.notify: an idle worker notices writes, and looks for nothing else."""
+"""Tests that an idle worker detects database writes and otherwise doesn't poll.
+
+A "mark" is a value that changes whenever the database is written to.
+"""
 
 import os
 from pathlib import Path
@@ -17,32 +20,32 @@ from tests.support.workers import options
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)
-FOR_EVER = 10 * DEADLINE
+VERY_LONG_SECONDS = 10 * DEADLINE
 HAS_MARK = connection.vendor != "postgresql"
 needs_mark = pytest.mark.skipif(not HAS_MARK, reason="this database tells")
 
 
 @pytest.fixture
-def watched():
+def watcher():
     return WatchChanges("default", Wakeup())
 
 
-def look():
-    """Do what a look does: ask the database something."""
+def poll():
+    """Send a query, as a poll for jobs would."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT 1")
         cursor.fetchall()
 
 
-def settle_down(watched):
-    """Go on until nothing has changed lately."""
-    look()
+def catch_up(watched):
+    """Poll and sleep once, so that the watcher has seen all earlier changes."""
+    poll()
     watched.sleep(0)
-    look()
+    poll()
 
 
 def unchanged_mark(marks, looks=2):
-    """Return a mark that was the same for so many looks; others may be at work on the server."""
+    """Return a mark that is stable over `looks` reads, since others may use the server."""
 
     def one():
         seen = {marks.read() for _ in range(looks)}
@@ -58,30 +61,30 @@ def dispatch_elsewhere():
 
 
 @needs_mark
-def test_the_mark_differs_once_another_session_has_written(second_connection):
+def test_mark_changes_after_other_session_writes(second_connection):
     marks = db.ChangeDetector("default")
-    former = unchanged_mark(marks)
+    previous = unchanged_mark(marks)
     with second_connection.cursor() as cursor:
         cursor.execute("INSERT INTO tests_effect (name, pid) VALUES ('a', 1)")
-    assert marks.read() != former
+    assert marks.read() != previous
 
 
 @needs_mark
-def test_asking_for_the_mark_does_not_change_it():
-    """Though MySQL counts it among its statements."""
+def test_reading_mark_does_not_change_it():
+    """The mark is stable even though MySQL's statement counter includes the read."""
     unchanged_mark(db.ChangeDetector("default"), looks=10)
 
 
 @needs_mark
 def test_marks_of_two_connections_differ():
     marks = db.ChangeDetector("default")
-    former = marks.read()
+    previous = marks.read()
     connection.close()
-    assert marks.read() != former
+    assert marks.read() != previous
 
 
-def quiet(marks):
-    """Go on until the database is not asked any more."""
+def wait_until_unchanged(marks):
+    """Wait until the detector considers the file unchanged and stops querying it."""
 
     def still():
         marks.read()
@@ -91,119 +94,119 @@ def quiet(marks):
 
 
 @pytest.fixture
-def file_marks(monkeypatch):
-    """Marks of a database in a file, which was not written to lately."""
+def file_detector(monkeypatch):
+    """Return a ChangeDetector for a SQLite file that wasn't written to recently."""
     if connection.vendor != "sqlite":
         pytest.skip("a server has no file to look at")
     monkeypatch.setattr(notify, "_COMMITTED_IN", 0.1)
     marks = db.ChangeDetector("default")
-    quiet(marks)
+    wait_until_unchanged(marks)
     return marks
 
 
-def test_a_file_that_is_not_written_to_is_not_asked(file_marks, second_connection):
+def test_unchanged_file_is_not_queried(file_detector, second_connection):
     with second_connection.cursor() as cursor:
         cursor.execute("SELECT COUNT(*) FROM tests_effect")
-    assert file_marks.is_unchanged()
+    assert file_detector.is_unchanged()
     with second_connection.cursor() as cursor:
         cursor.execute("INSERT INTO tests_effect (name, pid) VALUES ('a', 1)")
-    assert not file_marks.is_unchanged()
-    quiet(file_marks)
+    assert not file_detector.is_unchanged()
+    wait_until_unchanged(file_detector)
 
 
-def test_a_file_is_asked_until_what_was_written_is_committed(file_marks, monkeypatch):
-    """Its time may be that of the write, and stay the same when that is committed."""
-    former = file_marks.read()
-    monkeypatch.setattr(notify, "_COMMITTED_IN", FOR_EVER)
-    log = Path(file_marks._file)
+def test_file_is_queried_until_write_is_committed(file_detector, monkeypatch):
+    """The file's mtime may be that of the write, and not change again at the commit."""
+    previous = file_detector.read()
+    monkeypatch.setattr(notify, "_COMMITTED_IN", VERY_LONG_SECONDS)
+    log = Path(file_detector._file)
     os.utime(log)
     for _ in range(3):
-        assert not file_marks.is_unchanged()
-        assert file_marks.read() == former
+        assert not file_detector.is_unchanged()
+        assert file_detector.read() == previous
     seen = log.stat().st_mtime_ns
     dispatch_elsewhere()
     os.utime(log, ns=(seen, seen))
-    assert not file_marks.is_unchanged()
-    assert file_marks.read() != former
-    quiet(file_marks)
+    assert not file_detector.is_unchanged()
+    assert file_detector.read() != previous
+    wait_until_unchanged(file_detector)
 
 
 @needs_mark
-def test_a_dispatch_ends_the_sleep(watched):
-    settle_down(watched)
+def test_dispatch_ends_sleep(watcher):
+    catch_up(watcher)
     with in_thread(dispatch_elsewhere):
-        watched.sleep(FOR_EVER)
+        watcher.sleep(VERY_LONG_SECONDS)
 
 
 @needs_mark
-def test_what_was_written_since_the_look_is_noticed(watched):
-    """Before the sleep begins, so that only the marks of before and after can tell."""
+def test_write_between_poll_and_sleep_is_detected(watcher):
+    """The write precedes the sleep, so only comparing with the earlier mark detects it."""
     if connection.vendor != "sqlite":
         pytest.skip(
             "there the look itself changes the mark; the next poll finds the job"
         )
-    settle_down(watched)
+    catch_up(watcher)
     dispatch_elsewhere()
-    watched.sleep(FOR_EVER)
+    watcher.sleep(VERY_LONG_SECONDS)
 
 
 @needs_mark
-def test_a_server_is_looked_at_twice(watched):
-    """Its count rises before what is counted has been committed."""
+def test_server_is_polled_twice_after_change(watcher):
+    """The server's statement counter rises before the statement is committed."""
     if connection.vendor == "sqlite":
         pytest.skip("there only commits count")
-    settle_down(watched)
+    catch_up(watcher)
     with in_thread(dispatch_elsewhere):
-        watched.sleep(FOR_EVER)
-    look()
-    watched.sleep(FOR_EVER)
+        watcher.sleep(VERY_LONG_SECONDS)
+    poll()
+    watcher.sleep(VERY_LONG_SECONDS)
 
 
 @needs_mark
-def test_looks_for_other_programs_statements_are_limited(watched, monkeypatch):
+def test_polls_caused_by_unrelated_statements_are_rate_limited(watcher, monkeypatch):
     if connection.vendor == "sqlite":
         pytest.skip("its mark changes by writes alone")
     now = clock.now()
     monkeypatch.setattr(clock, "now", lambda: now)
-    watched.found()
-    assert all(watched._may_look() for _ in range(int(idle._WATCH_LOOKS)))
-    watched._looked_at = now
-    assert not watched._may_look()
-    watched._looked_at -= 1 / idle._LOOKS_A_SECOND
-    assert watched._may_look()
-    assert not watched._may_look()
-    watched.found()
-    assert watched._may_look()
+    watcher.found()
+    assert all(watcher._may_look() for _ in range(int(idle._WATCH_LOOKS)))
+    watcher._looked_at = now
+    assert not watcher._may_look()
+    watcher._looked_at -= 1 / idle._LOOKS_A_SECOND
+    assert watcher._may_look()
+    assert not watcher._may_look()
+    watcher.found()
+    assert watcher._may_look()
 
 
 @needs_mark
 @pytest.mark.parametrize("mark", [None, 7])
-def test_without_a_mark_to_rely_on_it_polls(watched, monkeypatch, mark):
-    """A driver without one, and a proxy that answers for a server which it does not ask."""
-    monkeypatch.setattr(watched._marks, "read", lambda: mark)
+def test_falls_back_to_polling_without_reliable_mark(watcher, monkeypatch, mark):
+    """The driver may provide no mark, or a proxy may return a constant one."""
+    monkeypatch.setattr(watcher._marks, "read", lambda: mark)
     if connection.vendor == "sqlite" and mark == 7:
         pytest.skip("there is no proxy before a file")
-    watched._found_at = clock.now() - FOR_EVER
-    assert watched.interval == idle.SAFETY_NET
-    watched.sleep(0)
-    watched.sleep(0.001)
-    assert watched.interval == conf.poll_interval
+    watcher._found_at = clock.now() - VERY_LONG_SECONDS
+    assert watcher.interval == idle.SAFETY_NET
+    watcher.sleep(0)
+    watcher.sleep(0.001)
+    assert watcher.interval == conf.poll_interval
 
 
 @needs_mark
-def test_trouble_with_the_database_ends_the_sleep(watched, monkeypatch):
-    """The look that follows deals with it."""
+def test_database_error_ends_sleep(watcher, monkeypatch):
+    """The poll that follows handles the error."""
 
     def lost():
         raise db_error
 
     db_error = ConnectionError("as the test asked")
-    settle_down(watched)
-    monkeypatch.setattr(watched._marks, "read", lost)
-    watched.sleep(FOR_EVER)
+    catch_up(watcher)
+    monkeypatch.setattr(watcher._marks, "read", lost)
+    watcher.sleep(VERY_LONG_SECONDS)
 
 
-# --- Which bell there is
+# --- Choosing the idle strategy
 
 
 @pytest.mark.parametrize(
@@ -214,22 +217,22 @@ def test_trouble_with_the_database_ends_the_sleep(watched, monkeypatch):
         ({}, {"NOTIFY": False}, "WatchChanges" if HAS_MARK else "IdleSleep"),
     ],
 )
-def test_the_bell_of_each_database(settings, changes, settings_, expected):
+def test_idle_strategy_for_each_database(settings, changes, settings_, expected):
     settings.LEASEQUEUE = settings_
-    bell = idle.idle_sleep(options(**changes), Wakeup())
-    assert type(bell).__name__ == expected
-    bell.close()
+    sleeper = idle.idle_sleep(options(**changes), Wakeup())
+    assert type(sleeper).__name__ == expected
+    sleeper.close()
 
 
 @pytest.mark.django_db(transaction=False)
-def test_in_a_callers_transaction_nothing_rings():
-    """Nothing of others can be seen in it, nor can others be told of what is in it."""
-    bell = idle.idle_sleep(options(), Wakeup())
-    assert type(bell).__name__ == "IdleSleep"
-    assert bell.interval == conf.poll_interval
+def test_plain_sleep_is_used_inside_caller_transaction():
+    """A transaction can neither see other sessions' changes nor notify them of its own."""
+    sleeper = idle.idle_sleep(options(), Wakeup())
+    assert type(sleeper).__name__ == "IdleSleep"
+    assert sleeper.interval == conf.poll_interval
 
 
-def test_shared_sessions_and_psycopg2_are_not_listened_on(monkeypatch):
+def test_listen_is_disabled_behind_pooler_and_with_psycopg2(monkeypatch):
     if HAS_MARK:
         pytest.skip("nothing to listen to")
     monkeypatch.setitem(connection.settings_dict, "DISABLE_SERVER_SIDE_CURSORS", True)
@@ -240,8 +243,8 @@ def test_shared_sessions_and_psycopg2_are_not_listened_on(monkeypatch):
     assert not db.can_listen(connection)
 
 
-def test_a_busy_server_does_not_spoil_the_first_question():
-    """What others send between its first questions was taken for these, for good."""
+def test_busy_server_does_not_skew_calibration():
+    """Other statements between the first reads must not be attributed to those reads."""
     if connection.vendor != "mysql":
         pytest.skip("no other database counts statements")
     marks = db.ChangeDetector("default")

@@ -1,4 +1,4 @@
-"""IMMEDIATE: a dispatch runs its job, at the commit of the transaction that it is made in."""
+"""Tests for the IMMEDIATE setting, which runs a job when its dispatch commits."""
 
 import contextlib
 import os
@@ -28,21 +28,21 @@ def statuses():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_job_is_run_before_dispatch_returns():
-    """Of plain and async tasks, by each verb; the error of a task is its job's."""
+def test_job_runs_before_dispatch_returns():
+    """Sync, async and batch dispatches all run. A task's error only fails its job."""
     job, _ = tasks.record_effect.dispatch("a")
     assert Effect.objects.get().pid == os.getpid()
     assert (job.status, job.attempts) == ("succeeded", 1)
     assert async_to_sync(testing_tasks.note_soon.adispatch)("b").job.result == "b"
     specs = [testing_tasks.note.spec("c"), tasks.fail.spec()]
-    done = Job.objects.dispatch_many(specs)
-    assert [one.job.status for one in done] == ["succeeded", "failed"]
+    results = Job.objects.dispatch_many(specs)
+    assert [result.job.status for result in results] == ["succeeded", "failed"]
     assert CALLS == ["b", "c"]
     assert statuses() == ["succeeded"] * 3 + ["failed"]
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_job_that_is_removed_as_it_ends(settings):
+def test_job_deleted_on_completion_reports_status(settings):
     settings.LEASEQUEUE = {**settings.LEASEQUEUE, "RETENTION": 0}
     assert testing_tasks.note.dispatch("x").job.status == "succeeded"
     assert statuses() == []
@@ -50,7 +50,7 @@ def test_a_job_that_is_removed_as_it_ends(settings):
 
 @pytest.mark.skipif(django.VERSION < (6, 0), reason="has no django.tasks")
 @pytest.mark.django_db(transaction=True)
-def test_the_result_of_a_task_of_django(settings):
+def test_django_task_result_is_successful(settings):
     from tests.support.tasks.django_tasks import SETTINGS, answer
 
     settings.LEASEQUEUE = {**SETTINGS, "IMMEDIATE": True}
@@ -58,7 +58,7 @@ def test_the_result_of_a_task_of_django(settings):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_at_the_commit():
+def test_job_runs_on_commit():
     with transaction.atomic():
         job = testing_tasks.note.dispatch("x").job
         assert (CALLS, job.status) == ([], "pending")
@@ -70,15 +70,15 @@ def test_at_the_commit():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_jobs_that_jobs_dispatch():
+def test_jobs_dispatched_by_jobs_run_too():
     testing_tasks.dispatch_more.dispatch(2)
     assert CALLS == [2, 1, 0]
     assert statuses() == ["succeeded"] * 3
 
 
 @pytest.mark.django_db(transaction=True)
-def test_what_is_left_for_a_worker():
-    """What is not due yet, retries, and whatever a dispatch found there."""
+def test_delayed_jobs_and_retries_are_left_for_worker():
+    """Delayed jobs, retries and the existing job of a skipped dispatch aren't run."""
     testing_tasks.note.using(delay=60).dispatch("later")
     testing_tasks.third_time.dispatch("again")
     once = testing_tasks.note.using(dedup=Dedup("x", until="removed"))
@@ -89,15 +89,16 @@ def test_what_is_left_for_a_worker():
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("outer", [False, True])
-def test_103_the_callers_connection_is_left_alone(settings, outer):
-    """Case 103: not closed, nor its transaction broken, whatever the task does with its own."""
+def test_task_cannot_break_caller_connection(settings, outer):
+    """The caller's connection and transaction survive whatever the task does to its own."""
     Effect.objects.create(name="before")
     own = connection.connection
     with transaction.atomic() if outer else contextlib.nullcontext():
         testing_tasks.close_the_connection.dispatch("closed")
         testing_tasks.leave_a_mess.dispatch("broken")
         Effect.objects.create(name="after")
-    # Without a transaction nothing is undone, and Django calls it at once.
+    # The task runs outside a transaction, so nothing is rolled back and on_commit()
+    # calls its callback immediately.
     assert CALLS == ["closed", "broken", "at the commit of what is undone"]
     assert connection.connection is own
     assert connection.is_usable() and not connection.in_atomic_block
@@ -107,7 +108,7 @@ def test_103_the_callers_connection_is_left_alone(settings, outer):
 
 
 @pytest.mark.django_db
-def test_nothing_is_run_inside_a_test_case():
+def test_nothing_runs_inside_test_case_transaction():
     with capture_jobs():
         testing_tasks.note.dispatch("x")
     assert CALLS == []

@@ -1,4 +1,4 @@
-"""One job by its id: `run_job` and `runjobs --job`."""
+"""Tests for running one job by id with run_job() and `runjobs --job`."""
 
 import os
 import re
@@ -27,31 +27,31 @@ from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, with_worker_tasks
 
 pytestmark = pytest.mark.django_db(transaction=True)
-QUERYSET = type(Job.objects.none())
+JOB_QUERYSET_CLASS = type(Job.objects.none())
 
 
 @pytest.fixture(autouse=True)
-def known():
+def register_worker_tasks():
     with with_worker_tasks():
         yield
 
 
-def command(job, *arguments):
-    """Run the command for a job; returns the error that ends it, None if none does."""
+def run_command(job, *arguments):
+    """Run `runjobs --job` and return the CommandError that it raises, or None."""
     try:
         call_command("runjobs", f"--job={job.pk}", *arguments)
     except CommandError as error:
         return error
 
 
-# --- What is run
+# --- Jobs that can be run
 
 
 @pytest.mark.parametrize(
     "given", [{}, {"scheduled": True}, {"suspect": 1, "recoveries": 1}], ids=str
 )
-def test_a_pending_job_is_run_here_and_no_other(given):
-    """Due or not, of whatever kind."""
+def test_only_given_job_runs_in_this_process(given):
+    """The job runs even if it isn't due or is suspected of crashing workers."""
     job = JobFactory(task="tests.tasks.record_effect", args=["here"], **given)
     other = JobFactory(priority=100)
     assert run_job(job.pk) == "succeeded"
@@ -65,27 +65,27 @@ def test_a_pending_job_is_run_here_and_no_other(given):
     assert row(other)["claims"] == 0
 
 
-def test_a_job_of_a_paused_queue_is_run():
+def test_job_in_paused_queue_runs():
     Queue.objects.pause("mail")
     job = tasks.add.using(queue="mail").dispatch(1, 2).job
-    assert command(job) is None
+    assert run_command(job) is None
     assert row(job)["result"] == 3
 
 
-def test_an_async_task():
+def test_async_task():
     job = worker_tasks.add_soon.dispatch(1, 2).job
     assert run_job(job.pk) == "succeeded"
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_of_another_database():
+def test_job_in_other_database():
     jobs = [tasks.add.using(database="other").dispatch(1, 2).job for _ in range(2)]
     assert run_job(jobs[0].pk, using="other") == "succeeded"
-    assert command(jobs[1], "--database=other") is None
+    assert run_command(jobs[1], "--database=other") is None
     assert {row(job, "other")["status"] for job in jobs} == {Status.SUCCEEDED}
 
 
-def ask_for(error):
+def task_raising(error):
     def ask():
         raise error
 
@@ -101,18 +101,18 @@ def ask_for(error):
     ],
     ids=["failed", "retry", "snooze"],
 )
-def test_a_run_that_does_not_succeed(error, attempts, word, status):
-    """The word says how it has ended, and the command exits with 1."""
+def test_unsuccessful_run(error, attempts, word, status):
+    """run_job() returns the outcome, and the command exits with code 1."""
     given = {"task": "tests.asks", "args": [], "max_attempts": attempts}
-    with registered(ask_for(error), name="tests.asks"):
+    with registered(task_raising(error), name="tests.asks"):
         job, again = JobFactory(**given), JobFactory(**given)
         assert run_job(job.pk) == word
-        ended = command(again)
+        ended = run_command(again)
     assert row(job)["status"] == row(again)["status"] == status
     assert (str(ended), ended.returncode) == (f"Job {again.pk}: {word}.", 1)
 
 
-# --- What is not
+# --- Jobs that can't be run
 
 
 @pytest.mark.parametrize(
@@ -126,8 +126,8 @@ def test_a_run_that_does_not_succeed(error, attempts, word, status):
     ],
     ids=str,
 )
-def test_a_job_that_is_not_pending(given, why):
-    """It says why, in local time, the command exits with 2, and nothing changes."""
+def test_non_pending_job_is_rejected(given, why):
+    """The error gives the reason in local time, the exit code is 2, and nothing changes."""
     job = JobFactory(**given)
     before = row(job)
     instant = before["processing_until"] or before["finished_at"]
@@ -137,20 +137,20 @@ def test_a_job_that_is_not_pending(given, why):
     with pytest.raises(JobNotRunnable, match=re.escape(why)) as caught:
         run_job(job.pk)
     assert caught.value.job_id == job.pk
-    error = command(job)
+    error = run_command(job)
     assert str(error) == str(caught.value)
     assert error.returncode == 2
     assert row(job) == before
 
 
-def test_the_last_job_of_a_group_lets_go_what_waited_for_it():
+def test_last_job_of_group_unblocks_waiting_job():
     last = tasks.add.using(group="import").dispatch(1, 2).job
     job = tasks.add.using(after_group="import").dispatch(1, 2).job
     assert run_job(last.pk) == "succeeded"
     assert run_job(job.pk) == "succeeded"
 
 
-def test_a_job_that_there_is_not():
+def test_missing_job_is_rejected():
     gone = JobFactory()
     gone_pk = gone.pk
     gone.delete()
@@ -158,8 +158,8 @@ def test_a_job_that_there_is_not():
         run_job(gone_pk)
 
 
-def test_a_row_that_another_session_has_locked(monkeypatch):
-    """It is asked for again for a while."""
+def test_row_locked_by_other_session(monkeypatch):
+    """The claim is retried for a limited time."""
     if not connection.features.has_select_for_update:
         pytest.skip("no row locks")
     job = JobFactory()
@@ -167,50 +167,50 @@ def test_a_row_that_another_session_has_locked(monkeypatch):
     with locked([job]), pytest.raises(JobNotRunnable, match="has locked the job"):
         run_job(job.pk)
     monkeypatch.setattr(in_process, "_PATIENCE", DEADLINE)
-    tried, real = threading.Event(), QUERYSET.claim_job
+    tried, real = threading.Event(), JOB_QUERYSET_CLASS.claim_job
 
     def claim_job(*arguments):
-        found = real(*arguments)
+        claimed = real(*arguments)
         tried.set()
-        return found
+        return claimed
 
-    monkeypatch.setattr(QUERYSET, "claim_job", claim_job)
+    monkeypatch.setattr(JOB_QUERYSET_CLASS, "claim_job", claim_job)
     with locked([job]) as let_go, in_thread(lambda: run_job(job.pk)) as running:
         assert tried.wait(DEADLINE)
         let_go()
         assert running.result() == "succeeded"
 
 
-def test_a_claim_whose_answer_is_lost_is_taken_back(monkeypatch):
-    """The job is pending again, and what has not been is not counted."""
-    job, real = JobFactory(), QUERYSET.claim_job
+def test_claim_with_lost_response_is_released(monkeypatch):
+    """The job is pending again, and no attempt is counted."""
+    job, real = JobFactory(), JOB_QUERYSET_CLASS.claim_job
 
     def lost(jobs, *arguments):
         assert real(jobs, *arguments) is not None
         raise connection_lost()
 
-    monkeypatch.setattr(QUERYSET, "claim_job", lost)
-    error = command(job)
+    monkeypatch.setattr(JOB_QUERYSET_CLASS, "claim_job", lost)
+    error = run_command(job)
     assert error.returncode == 2
     values = row(job)
     assert (values["status"], values["attempts"]) == (Status.PENDING, 0)
 
 
 @pytest.mark.parametrize("given", [None, True, 1.5, "1", b"1", float("inf")], ids=repr)
-def test_what_is_no_id(given):
+def test_non_integer_job_id_is_rejected(given):
     JobFactory(pk=1)
     with pytest.raises(TypeError, match="job_id must be an int"):
         run_job(given)
     assert row(1)["claims"] == 0
 
 
-def test_not_in_a_transaction():
+def test_run_job_is_rejected_in_transaction():
     with transaction.atomic(), pytest.raises(RuntimeError, match="in a transaction"):
         run_job(JobFactory().pk)
 
 
-def test_not_without_autocommit():
-    """Which is as good as in one: nothing of it is lost."""
+def test_run_job_is_rejected_without_autocommit():
+    """Autocommit off counts as a transaction, and the caller's writes are preserved."""
     job = JobFactory()
     transaction.set_autocommit(False)
     try:
@@ -224,8 +224,8 @@ def test_not_without_autocommit():
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_the_caller_keeps_its_connections():
-    """With whatever it has in their sessions; one in a transaction is left alone, too."""
+def test_caller_connections_stay_open():
+    """Connections keep their sessions, including one that is in a transaction."""
     aliases = ["default", "other"]
     for alias in aliases:
         connections[alias].ensure_connection()
@@ -239,8 +239,8 @@ def test_the_caller_keeps_its_connections():
     assert connections["default"].is_usable()
 
 
-def test_the_caller_does_not_prune(monkeypatch):
-    """It is asked for one job: the table is for the workers."""
+def test_run_job_does_not_prune(monkeypatch):
+    """Pruning is left to regular workers."""
     started = []
     monkeypatch.setattr(Pruner, "start", lambda self: started.append(self))
     assert run_job(JobFactory().pk) == "succeeded"
@@ -249,40 +249,40 @@ def test_the_caller_does_not_prune(monkeypatch):
     assert len(started) == 1
 
 
-# --- Beside others
+# --- Concurrency and signals
 
 
-def test_of_many_at_once_one_runs_it(tmp_path):
-    """The others are told so."""
+def test_only_one_concurrent_caller_runs_job(tmp_path):
+    """The other callers get JobNotRunnable."""
     path = tmp_path / "runs"
     for number in range(3):
         job = JobFactory(task="tests.tasks.record_run", args=[str(path), f"{number}"])
         ended = together(4, lambda _, job=job: run_job(job.pk), return_exceptions=True)
-        words = [word for word in ended if isinstance(word, str)]
-        assert words == ["succeeded"], ended
+        outcomes = [word for word in ended if isinstance(word, str)]
+        assert outcomes == ["succeeded"], ended
         assert sum(isinstance(error, JobNotRunnable) for error in ended) == 3, ended
         assert row(job)["claims"] == 1
     assert path.read_text().split() == ["0", "1", "2"]
 
 
-def test_beside_claims_each_job_is_taken_once():
-    """A caller that asks for jobs by id, and a worker that takes what is due."""
+def test_each_job_is_claimed_once_by_id_or_by_worker():
+    """Callers that claim by id race against workers that claim due jobs."""
     ids = [job.pk for job in JobFactory.create_batch(30)]
 
     def by_id(_):
-        found = [Job.objects.claim_job(pk, uuid.uuid4(), "by id") for pk in ids]
-        return [job.id for job in found if job]
+        claimed = [Job.objects.claim_job(pk, uuid.uuid4(), "by id") for pk in ids]
+        return [job.id for job in claimed if job]
 
     def as_due(_):
         return [job.id for _ in range(10) for job in claim(3)]
 
     taken = together(4, lambda number: (by_id if number % 2 else as_due)(number))
-    assert sorted(pk for mine in taken for pk in mine) == ids
+    assert sorted(pk for claimed_ids in taken for pk in claimed_ids) == ids
     assert {values["claims"] for values in table().values()} == {1}
 
 
-def test_it_is_no_worker_that_others_see(announcement):
-    """And its lease is renewed for as long as it runs, which the keeper's tests show."""
+def test_run_job_creates_no_worker_row(announcement):
+    """The lease is still renewed during the run, which test_keeper.py covers."""
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     with in_thread(lambda: run_job(job.pk)) as running:
         announcement.wait()
@@ -292,8 +292,8 @@ def test_it_is_no_worker_that_others_see(announcement):
         assert running.result() == "succeeded"
 
 
-def test_a_stop_gives_it_back(worker_process, announcement):
-    """As of any worker: after the time that running jobs have to end."""
+def test_sigterm_releases_job(worker_process, announcement):
+    """As in any worker, the job is released after the shutdown timeout."""
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     process = worker_process(
         f"--job={job.pk}", "--shutdown-timeout=0", settings=SETTINGS
@@ -306,8 +306,8 @@ def test_a_stop_gives_it_back(worker_process, announcement):
     announcement.release()
 
 
-def test_a_signal_that_does_not_interrupt_the_wait_is_heard():
-    """As one that comes just before it: here, one that another thread is given."""
+def test_signal_that_does_not_interrupt_wait_is_handled():
+    """A signal sent to another thread simulates one that arrives just before the wait."""
 
     def be_told(context):
         signal.pthread_kill(threading.get_ident(), signal.SIGTERM)

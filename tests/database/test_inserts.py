@@ -1,4 +1,4 @@
-"""Rows inserted by db.insert_rows are those that the ORM would have made."""
+"""Tests that db.insert_rows() stores the same rows as the ORM would."""
 
 import datetime as dt
 from unittest import mock
@@ -11,7 +11,7 @@ from django_leasequeue.db.inserts import told_ids
 from django_leasequeue.models import Job
 from tests.support.job_rows import statements
 
-GIVEN = [
+SAMPLE_ROWS = [
     {"task": "a", "args": [1, "ä"], "meta": {"x": [1, None]}, "dedup_id": "k%s"},
     {"task": "b", "kwargs": {"q": '"'}, "dedup_ttl": dt.timedelta(days=1, seconds=2)},
     {"task": "c%", "priority": -3, "rerun": True, "errors": [{"n": 1}]},
@@ -25,50 +25,63 @@ def without_id(job):
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_every_column_is_as_the_orm_writes_it(size):
-    new = [{"run_at": WHEN, "created_at": WHEN, **one} for one in GIVEN[:size]]
-    expected = [Job(**one) for one in new]
+def test_every_column_matches_orm(size):
+    new = [{"run_at": WHEN, "created_at": WHEN, **item} for item in SAMPLE_ROWS[:size]]
+    expected = [Job(**item) for item in new]
     Job.objects.bulk_create(expected)
     before = list(Job.objects.order_by("pk"))
     Job.objects.update(dedup_id=None)
-    told = db.insert_rows(Job.objects.all(), new)
+    returned_ids = db.insert_rows(Job.objects.all(), new)
     after = list(Job.objects.order_by("pk"))[len(before) :]
     assert [without_id(job) for job in after] == [without_id(job) for job in before]
-    assert told in (None, [job.pk for job in after])
+    assert returned_ids in (None, [job.pk for job in after])
     if size == 1:
-        assert told is not None
+        assert returned_ids is not None
 
 
-def due_in(seconds):
-    """A row with three parameters, one of them in an expression of its own."""
+def row_due_in(seconds):
+    """Return a row with three parameters, one of them inside an expression."""
     when = db.DatabaseNow(seconds + 1)
     return {"task": str(seconds), "run_at": when, "created_at": WHEN}
 
 
-TASKS = ["a,b", "{}", '"', "\\", "\n", "%s", "NULL", "ä\U0001f600", "'; --", "\t \r"]
+TRICKY_STRINGS = [
+    "a,b",
+    "{}",
+    '"',
+    "\\",
+    "\n",
+    "%s",
+    "NULL",
+    "ä\U0001f600",
+    "'; --",
+    "\t \r",
+]
 
 
-def test_rows_are_in_order_and_every_text_arrives():
-    """Whatever the form is in which a database takes many values."""
+def test_rows_keep_order_and_special_characters():
+    """This holds for every form of multi-row INSERT that a database uses."""
     new = [
         {"task": task, "group": group, "run_at": WHEN, "created_at": WHEN}
-        for task in TASKS
-        for group in (None, *TASKS)
+        for task in TRICKY_STRINGS
+        for group in (None, *TRICKY_STRINGS)
     ]
     with statements() as sent:
-        told = db.insert_rows(Job.objects.all(), new)
+        returned_ids = db.insert_rows(Job.objects.all(), new)
     assert len(sent) == 1
-    found = list(Job.objects.order_by("pk").values_list("pk", "task", "group"))
-    assert [row[1:] for row in found] == [(one["task"], one["group"]) for one in new]
-    assert told in (None, [row[0] for row in found])
+    stored = list(Job.objects.order_by("pk").values_list("pk", "task", "group"))
+    assert [row[1:] for row in stored] == [
+        (item["task"], item["group"]) for item in new
+    ]
+    assert returned_ids in (None, [row[0] for row in stored])
 
 
 @pytest.mark.parametrize(
     "texts",
     [["[]"], ["[1]"], ["[1]"] * 2, ['["\\n\\u00e4"]', "[1.0]", "[1]", '["%s\\\\"]']],
 )
-def test_json_that_is_text_already(texts):
-    """It is stored as it is, character by character."""
+def test_preserialized_json(texts):
+    """JSON that is already text is stored character for character."""
     new = [
         {"task": "a", "args": text, "run_at": WHEN, "created_at": WHEN}
         for text in texts
@@ -80,27 +93,28 @@ def test_json_that_is_text_already(texts):
         assert [args for (args,) in cursor.fetchall()] == [*texts, texts[0]]
 
 
-def test_equal_values_that_are_other_json():
-    """1, 1.0 and True are equal to Python, and not to those who read the column."""
+def test_equal_python_values_keep_distinct_json():
+    """1, 1.0 and True are equal in Python, but must be stored as different JSON."""
     metas = [{"x": [value]} for value in (1, True, 1.0)]
     new = [
-        {"task": "a", "meta": one, "run_at": WHEN, "created_at": WHEN} for one in metas
+        {"task": "a", "meta": item, "run_at": WHEN, "created_at": WHEN}
+        for item in metas
     ]
     db.insert_rows(Job.objects.all(), new)
-    found = Job.objects.order_by("pk").values_list("meta", flat=True)
-    assert [type(one["x"][0]) for one in found] == [int, bool, float]
+    stored = Job.objects.order_by("pk").values_list("meta", flat=True)
+    assert [type(item["x"][0]) for item in stored] == [int, bool, float]
 
 
-def test_instants_are_the_databases():
+def test_database_now_expressions_are_evaluated():
     row = {"task": "a", "run_at": db.DatabaseNow(60), "created_at": db.DatabaseNow()}
     job = Job.objects.get(pk=db.insert_row(Job.objects.all(), row)["id"])
     assert job.run_at - job.created_at == dt.timedelta(minutes=1)
 
 
-def test_the_ids_of_the_last_try_count():
-    """A MariaDB in a cluster runs a refused INSERT again and sends the ids of both tries.
+def test_ids_of_last_try_are_used():
+    """A MariaDB cluster retries a rejected INSERT and returns the ids of both tries.
 
-    So it was seen on Galera 26.4, whose server can't be told to refuse at will.
+    This was observed on Galera 26.4. It's mocked because it can't be provoked reliably.
     """
     cursor = mock.Mock()
     cursor.fetchall.return_value = [(712,), (732,)]
@@ -109,37 +123,39 @@ def test_the_ids_of_the_last_try_count():
     assert told_ids(cursor, 2) == [7, 10]
 
 
-def test_no_rows_are_no_statement():
+def test_empty_list_sends_no_statement():
     with statements() as sent:
         assert db.insert_rows(Job.objects.all(), []) == []
     assert sent == []
 
 
-def test_more_parameters_than_a_statement_takes(monkeypatch):
-    """Several statements, all in order."""
+def test_insert_is_split_at_parameter_limit(monkeypatch):
+    """The rows are inserted in order across several statements."""
     limit = "django_leasequeue.db.inserts._most_parameters"
     monkeypatch.setattr(limit, lambda _: 8)
-    new = [due_in(n) for n in range(5)]
+    new = [row_due_in(n) for n in range(5)]
     with statements() as sent:
-        told = db.insert_rows(Job.objects.all(), new)
+        returned_ids = db.insert_rows(Job.objects.all(), new)
     assert len(sent) == 3
     assert list(Job.objects.order_by("pk").values_list("task", flat=True)) == list(
         "01234"
     )
-    if told is not None:
-        assert told == list(Job.objects.order_by("pk").values_list("pk", flat=True))
+    if returned_ids is not None:
+        assert returned_ids == list(
+            Job.objects.order_by("pk").values_list("pk", flat=True)
+        )
 
 
 @pytest.mark.skipif(connection.vendor != "sqlite", reason="SQLite's own limit")
-def test_sqlite_is_asked_how_many_parameters_it_takes():
-    """A batch of more values than that goes through."""
+def test_sqlite_parameter_limit_is_read_from_connection():
+    """A batch with more values than SQLite's limit is still inserted."""
     import sqlite3
 
     connection.ensure_connection()
     limit = connection.connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
     connection.connection.setlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER, 30)
     try:
-        new = [due_in(n) for n in range(25)]
+        new = [row_due_in(n) for n in range(25)]
         assert len(db.insert_rows(Job.objects.all(), new)) == 25
     finally:
         connection.connection.setlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER, limit)

@@ -1,4 +1,4 @@
-"""`manage.py jobs`: what each verb shows, does, says and exits with."""
+"""Tests for the output, effects and exit codes of the `manage.py jobs` subcommands."""
 
 import io
 import json
@@ -20,7 +20,7 @@ from django_leasequeue.models import GroupWait, Job, Queue, Schedule
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.time_formats import local_time
-from tests.admin.pages import NOON, limit_figures, step_of
+from tests.admin.pages import NOON, create_step, patch_monitoring_limits
 from tests.support.factories import JobFactory, make_worker
 from tests.support.helpers import failing
 from tests.support.job_rows import ids, locked, row, statements, table, temporary_task
@@ -28,10 +28,10 @@ from tests.support.scheduling import STEP, a_schedule, tick
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
 
-EVIL = "\x1b[2J\x1b]0;owned\x07[red]"
+ESCAPE_SEQUENCES = "\x1b[2J\x1b]0;owned\x07[red]"
 
 
-class Said:
+class CommandOutput:
     def __init__(self, code, out, err):
         self.code, self.out, self.err = code, out, err
 
@@ -46,16 +46,16 @@ class Said:
 
 @pytest.fixture
 def jobs(capsys):
-    """Run `jobs` with these words; returns its exit code and what it prints."""
+    """Return a function that runs `manage.py jobs` and returns its exit code and output."""
 
-    def run(*words, **options):
+    def run(*arguments, **options):
         code = 0
         try:
-            call_command("jobs", *map(str, words), **options)
+            call_command("jobs", *map(str, arguments), **options)
         except CommandError as error:
             code = error.returncode
             print(error, file=sys.stderr)
-        return Said(code, *capsys.readouterr())
+        return CommandOutput(code, *capsys.readouterr())
 
     return run
 
@@ -66,7 +66,7 @@ def test_list_by_search_state_and_time(jobs, monkeypatch):
     old = JobFactory(failed=True, args=[42], created_at=long_ago, finished_at=long_ago)
     new = JobFactory(failed=True, args=[420], created_at=long_ago)
     waiting = JobFactory(scheduled=True, args=[42])
-    for option, wanted in {
+    for option, expected in {
         "--search=42": [waiting, new, old],
         "--search=args.a:42": [waiting, old],
         "--state=scheduled": [waiting],
@@ -74,24 +74,24 @@ def test_list_by_search_state_and_time(jobs, monkeypatch):
         "--until=1d": [old],
         "--until=2001-01-01T00:00": [],
     }.items():
-        found = jobs("list", option, "--json").json
-        assert [one["id"] for one in found] == [job.pk for job in wanted], option
+        matches = jobs("list", option, "--json").json
+        assert [one["id"] for one in matches] == [job.pk for job in expected], option
     assert jobs("list", "--until=midnight", "--json").json[-1]["id"] == old.pk
     assert "is not a valid time" in jobs("list", "--since=soon").err
     assert jobs("retry", "--since=1d", "--yes", "--json").json["retried"] == [new.pk]
 
 
-def test_list_splits_no_name_on_a_narrow_terminal(jobs, monkeypatch):
+def test_list_does_not_wrap_names_on_narrow_terminal(jobs, monkeypatch):
     job = JobFactory(failed=True, task="shop.tasks." + "long" * 10, dedup_id="x" * 40)
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    said = jobs("list")
-    assert max(map(len, said.lines)) <= 80
+    output = jobs("list")
+    assert max(map(len, output.lines)) <= 80
     for text in (job.task, job.dedup_id, "ValueError: as asked"):
-        assert text in said.out
+        assert text in output.out
 
 
-def test_list_says_what_a_pending_job_waits_for(jobs):
+def test_list_shows_what_pending_job_waits_for(jobs):
     error = {"exception_class": "shop.Declined", "message": "no funds"}
     JobFactory(queue="held")
     Queue.objects.pause("held")
@@ -105,7 +105,7 @@ def test_list_says_what_a_pending_job_waits_for(jobs):
     assert paused.endswith("ready, queue paused")
 
 
-def test_stats_and_group_split_no_name_on_a_narrow_terminal(jobs, monkeypatch):
+def test_stats_and_group_do_not_wrap_names_on_narrow_terminal(jobs, monkeypatch):
     names = {"queue": "customer-" + "long" * 9, "task": "shop.tasks." + "long" * 15}
     JobFactory(failed=True, **names)
     GroupWait.objects.create(job=JobFactory(blocked=2, **names), group="import")
@@ -121,44 +121,46 @@ def test_workers_fit_a_narrow_terminal(jobs, monkeypatch):
     worker = make_worker(name="shop-worker-7d9c6b5f4-x2x9z:812:k3f9", exclude=["video"])
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    said = jobs("workers")
-    assert max(map(len, said.lines)) <= 80
-    assert worker.name in said.out and "video" in said.out
+    output = jobs("workers")
+    assert max(map(len, output.lines)) <= 80
+    assert worker.name in output.out and "video" in output.out
 
 
-def test_why_says_that_it_stopped_counting(jobs, monkeypatch):
+def test_why_reports_capped_count(jobs, monkeypatch):
     monkeypatch.setattr("django_leasequeue.jobs.why.MOST_COUNTED", 2)
     JobFactory.create_batch(3, group="import")
     job = GroupWait.objects.create(job=JobFactory(blocked=2), group="import").job
     assert "more than 2 unfinished jobs" in jobs("why", job.pk).out
 
 
-def listed(said):
-    return [int(line.split()[0]) for line in said.lines[1:]]
+def listed_ids(output):
+    return [int(line.split()[0]) for line in output.lines[1:]]
 
 
 # --- list
 
 
 def test_list(jobs):
-    """Newest first, with how long each has been as it is."""
-    made = [
+    """Jobs are listed newest first, with the time spent in their current state."""
+    created = [
         JobFactory(queue="mail", dedup_id="k", run_at=DatabaseNow(-7300)),
         JobFactory(scheduled=True),
         JobFactory(leased=True, last_attempted_at=DatabaseNow(-121)),
         JobFactory(failed=True, finished_at=DatabaseNow(-181)),
     ]
-    said = jobs("list")
-    assert said.code == 0
-    assert listed(said) == ids(made)[::-1]
-    start = said.lines[0].index("note")
-    assert [line[start:] for line in said.lines[1:]] == [
+    output = jobs("list")
+    assert output.code == 0
+    assert listed_ids(output) == ids(created)[::-1]
+    start = output.lines[0].index("note")
+    assert [line[start:] for line in output.lines[1:]] == [
         "ValueError: as asked",
         "another worker (not seen for a minute)",
         "scheduled",
         "ready",
     ]
-    head, failed, running, later, mail = (line[:start].rstrip() for line in said.lines)
+    head, failed, running, later, mail = (
+        line[:start].rstrip() for line in output.lines
+    )
     assert head.split("  ")[0] == "id"
     assert failed.endswith("3 minutes ago") and " failed " in failed
     assert " running " in running and running.endswith("for 2 minutes")
@@ -166,8 +168,8 @@ def test_list(jobs):
     assert " k " in mail and "0/1" in mail and mail.endswith("due for 2 h 2 min")
 
 
-def test_only_why_speaks_another_language(jobs):
-    """Its sentences are translated; of what other verbs say only parts would be."""
+def test_only_why_is_translated(jobs):
+    """Other subcommands stay in English, since only parts of their output are translatable."""
     job = JobFactory(failed=True, finished_at=DatabaseNow(-181))
     with translation.override("de"):
         assert "3 minutes ago" in jobs("list").out
@@ -179,7 +181,7 @@ def test_list_by_filters(jobs):
     mail = JobFactory(queue="mail", group="import")
     failed = JobFactory(failed=True, created_at=DatabaseNow(-7300))
     other = JobFactory(task="shop.gone", scheduled=True)
-    for words, found in [
+    for arguments, matches in [
         (["--queue=mail"], [mail]),
         (["--group=import"], [mail]),
         (["--status=failed"], [failed]),
@@ -189,11 +191,11 @@ def test_list_by_filters(jobs):
         (["--older-than=2h"], [failed]),
         (["--limit=1"], [other]),
     ]:
-        said = jobs("list", *words, "--json")
-        assert [job["id"] for job in said.json] == ids(found), words
+        output = jobs("list", *arguments, "--json")
+        assert [job["id"] for job in output.json] == ids(matches), arguments
 
 
-def test_list_that_is_cut(jobs):
+def test_list_reports_truncation(jobs):
     JobFactory.create_batch(3)
     assert jobs("list", "--limit=2").lines[-1] == (
         "Only the newest 2 jobs are listed (--limit)."
@@ -201,28 +203,28 @@ def test_list_that_is_cut(jobs):
     assert "more" not in jobs("list", "--limit=3").out
 
 
-def test_list_of_nothing(jobs):
-    """With what was probably meant."""
+def test_list_without_matches(jobs):
+    """An empty result comes with hints about possible misspellings."""
     assert jobs("list").out == "No job matches.\n"
     assert jobs("list", "--json").json == []
-    said = jobs("list", "--queue=mial", "--task=tests.tasks.ad")
-    assert said.code == 0
-    assert "uses the queue 'mial'. Check the spelling." in said.err
-    assert "tests.tasks.add" in said.err
+    output = jobs("list", "--queue=mial", "--task=tests.tasks.ad")
+    assert output.code == 0
+    assert "uses the queue 'mial'. Check the spelling." in output.err
+    assert "tests.tasks.add" in output.err
 
 
-def test_list_when_the_code_is_broken(jobs, monkeypatch):
+def test_list_works_if_task_import_fails(jobs, monkeypatch):
     def broken():
         raise ImportError("as the test asked")
 
     monkeypatch.setattr(registry, "autodiscover", broken)
     job = JobFactory(task="shop.gone")
-    assert listed(jobs("list", "--task=shop.gone")) == [job.pk]
+    assert listed_ids(jobs("list", "--task=shop.gone")) == [job.pk]
     assert jobs("list", "--task=shop.other").out == "No job matches.\n"
 
 
-def test_list_counts_nothing(jobs):
-    """Case 172: one statement on the jobs, and no wide column in it."""
+def test_list_runs_no_count_query(jobs):
+    """The list takes one query on the job table and selects no large columns."""
     JobFactory.create_batch(3)
     with statements() as seen:
         jobs("list")
@@ -238,10 +240,10 @@ def test_show(jobs):
     job = JobFactory(failed=True, args=["Zoë"], group="import", max_attempts=3)
     entry = {"exception_class": "A", "message": "m", "traceback": "line 1\nline 2"}
     Job.objects.filter(pk=job.pk).update(errors=[*job.errors, entry])
-    step_of(job, name="charge", result={"paid": True})
-    said = jobs("show", job.pk)
-    assert said.code == 0
-    facts = dict(line.split(maxsplit=1) for line in said.lines[:4])
+    create_step(job, name="charge", result={"paid": True})
+    output = jobs("show", job.pk)
+    assert output.code == 0
+    facts = dict(line.split(maxsplit=1) for line in output.lines[:4])
     assert facts["status"] == "failed" and facts["task"] == "tests.tasks.add"
     for text in (
         '"Zoë"',
@@ -251,13 +253,13 @@ def test_show(jobs):
         "charge",
         '{"paid": true}',
     ):
-        assert text in said.out
-    assert "dedup_id" not in said.out
-    assert said.out.index("A: m") < said.out.index("builtins.ValueError: as asked")
-    answer = jobs("show", job.pk, "--json").json
-    assert answer["args"] == ["Zoë"] and answer["errors"][-1] == entry
-    assert answer["steps"][0]["name"] == "charge"
-    assert set(answer) == {*row(job), "after", "followers", "steps", "timeline"}
+        assert text in output.out
+    assert "dedup_id" not in output.out
+    assert output.out.index("A: m") < output.out.index("builtins.ValueError: as asked")
+    data = jobs("show", job.pk, "--json").json
+    assert data["args"] == ["Zoë"] and data["errors"][-1] == entry
+    assert data["steps"][0]["name"] == "charge"
+    assert set(data) == {*row(job), "after", "followers", "steps", "timeline"}
 
 
 def test_show_has_all_times_in_one_zone(jobs):
@@ -266,24 +268,24 @@ def test_show_has_all_times_in_one_zone(jobs):
     assert "at: 2026-07-01 09:30:07 NDT" in out and "+00:00" not in out
 
 
-def test_show_leaves_out_what_the_task_hides(jobs):
-    """For people and for machines; an error was stored without it."""
+def test_show_hides_redacted_values(jobs):
+    """Redacted values are hidden in both the text and the JSON output."""
     job = JobFactory(task="shop.pay", args=[41111], kwargs={"to": "zoe"}, result="code")
-    step_of(job, name="charge", result="coded")
+    create_step(job, name="charge", result="coded")
 
     def pay(card, to):
         pass
 
     with temporary_task(pay, name="shop.pay", redact=["card", "return"]):
-        said = jobs("show", job.pk)
-        assert "41111" not in said.out and "code" not in said.out
-        answer = jobs("show", job.pk, "--json").json
-        assert answer["args"] == ["[hidden]"] and answer["kwargs"] == {"to": "zoe"}
-        assert answer["result"] == answer["steps"][0]["result"] == "[hidden]"
+        output = jobs("show", job.pk)
+        assert "41111" not in output.out and "code" not in output.out
+        data = jobs("show", job.pk, "--json").json
+        assert data["args"] == ["[hidden]"] and data["kwargs"] == {"to": "zoe"}
+        assert data["result"] == data["steps"][0]["result"] == "[hidden]"
 
 
-def test_show_of_what_other_code_wrote(jobs):
-    """Case 174: broken JSON, unknown entries, a task that is gone."""
+def test_show_tolerates_corrupt_row(jobs):
+    """Invalid JSON, unexpected entries and an unknown task don't break the output."""
     for broken in ("{broken", "7", "[7, {}]", '"text"'):
         job = JobFactory(failed=True, task="shop.gone")
         text = Value(broken, output_field=TextField())
@@ -295,48 +297,59 @@ def test_show_of_what_other_code_wrote(jobs):
 def test_why(jobs):
     job = JobFactory(scheduled=True)
     Queue.objects.pause("default", by="ann")
-    said = jobs("why", job.pk)
-    assert said.code == 0
-    later, paused, unattended = said.lines
+    output = jobs("why", job.pk)
+    assert output.code == 0
+    later, paused, unattended = output.lines
     assert later.startswith("It is due later: at ")
     assert "has been paused since" in paused and "No worker is alive" in unattended
-    answer = jobs("why", job.pk, "--json").json
-    assert answer["job"] == job.pk
-    kinds = [cause["kind"] for cause in answer["causes"]]
+    data = jobs("why", job.pk, "--json").json
+    assert data["job"] == job.pk
+    kinds = [cause["kind"] for cause in data["causes"]]
     assert kinds == ["due_later", "queue_paused", "no_worker"]
 
 
 @pytest.mark.parametrize("verb", ["show", "why"])
 def test_no_such_job(jobs, verb):
-    said = jobs(verb, 7)
-    assert said.code == 1 and said.out == ""
-    assert "There is no job 7 in database" in said.err
+    output = jobs(verb, 7)
+    assert output.code == 1 and output.out == ""
+    assert "There is no job 7 in database" in output.err
 
 
-# --- Text from jobs
+# --- Untrusted text from jobs
 
 
-def test_nothing_from_a_job_is_obeyed(jobs):
-    """Neither by the terminal nor by the library that draws, whatever the verb."""
-    error = {"exception_class": EVIL, "message": EVIL, "traceback": EVIL, EVIL: EVIL}
+def test_control_sequences_and_markup_are_escaped(jobs):
+    """No subcommand lets the terminal or the rich library interpret a job's text."""
+    error = {
+        "exception_class": ESCAPE_SEQUENCES,
+        "message": ESCAPE_SEQUENCES,
+        "traceback": ESCAPE_SEQUENCES,
+        ESCAPE_SEQUENCES: ESCAPE_SEQUENCES,
+    }
     job = JobFactory(
         failed=True,
-        queue=EVIL,
-        task=EVIL,
-        group=EVIL,
-        dedup_id=EVIL,
-        args=[EVIL],
-        result=EVIL,
-        worker=EVIL,
-        errors=[error, EVIL],
+        queue=ESCAPE_SEQUENCES,
+        task=ESCAPE_SEQUENCES,
+        group=ESCAPE_SEQUENCES,
+        dedup_id=ESCAPE_SEQUENCES,
+        args=[ESCAPE_SEQUENCES],
+        result=ESCAPE_SEQUENCES,
+        worker=ESCAPE_SEQUENCES,
+        errors=[error, ESCAPE_SEQUENCES],
     )
-    step_of(job, name=EVIL, result=EVIL)
-    make_worker(name=EVIL, host=EVIL, queues=[EVIL], exclude=[EVIL], versions=EVIL)
-    Queue.objects.pause(EVIL, by=EVIL, reason=EVIL)
-    waiting = JobFactory(queue=EVIL, task=EVIL)
-    for words in [
+    create_step(job, name=ESCAPE_SEQUENCES, result=ESCAPE_SEQUENCES)
+    make_worker(
+        name=ESCAPE_SEQUENCES,
+        host=ESCAPE_SEQUENCES,
+        queues=[ESCAPE_SEQUENCES],
+        exclude=[ESCAPE_SEQUENCES],
+        versions=ESCAPE_SEQUENCES,
+    )
+    Queue.objects.pause(ESCAPE_SEQUENCES, by=ESCAPE_SEQUENCES, reason=ESCAPE_SEQUENCES)
+    waiting = JobFactory(queue=ESCAPE_SEQUENCES, task=ESCAPE_SEQUENCES)
+    for arguments in [
         ["list"],
-        ["list", f"--queue={EVIL}x"],
+        ["list", f"--queue={ESCAPE_SEQUENCES}x"],
         ["show", job.pk],
         ["why", job.pk],
         ["why", waiting.pk],
@@ -346,31 +359,31 @@ def test_nothing_from_a_job_is_obeyed(jobs):
         ["list", "--json"],
         ["show", job.pk, "--json"],
     ]:
-        said = jobs(*words)
-        assert not set(said.out + said.err) & {"\x1b", "\x07"}, words
+        output = jobs(*arguments)
+        assert not set(output.out + output.err) & {"\x1b", "\x07"}, arguments
     assert "[red]" in jobs("list").out
 
 
 # --- retry and cancel
 
 
-def test_176_retry_tells_of_each_kind(jobs):
-    """Case 176: running, waiting, done, failed and gone together; and pressed twice."""
+def test_retry_reports_each_outcome(jobs):
+    """Retry a mix of failed, pending, running, conflicting and missing jobs, then repeat."""
     failed, waiting = JobFactory(failed=True), JobFactory()
     running, lost = JobFactory(leased=True), JobFactory(failed=True)
     Job.objects.filter(pk=lost.pk).update(released_dedup_id="k")
     JobFactory(dedup_id="k", dedup_hold="finished")
     chosen = [failed, waiting, running, lost]
     before = table()
-    said = jobs("retry", *ids(chosen), 999_999, "--yes")
-    assert said.code == 1
-    assert said.lines == [
+    output = jobs("retry", *ids(chosen), 999_999, "--yes")
+    assert output.code == 1
+    assert output.lines == [
         "Requeued: 1 job.",
         f"Not changed, another job now holds their dedup id or that of a predecessor: {lost.pk}.",
         f"Not changed, they are pending or running: {waiting.pk}, {running.pk}.",
         "Not changed, they do not exist or do not match the filters: 999999.",
     ]
-    assert said.err == "4 jobs were not changed.\n"
+    assert output.err == "4 jobs were not changed.\n"
     after = table()
     assert after.pop(failed.pk)["status"] == Status.PENDING
     del before[failed.pk]
@@ -388,13 +401,13 @@ def test_176_retry_tells_of_each_kind(jobs):
     }
 
 
-def test_cancel_tells_of_each_kind(jobs):
-    """As with one chosen that has just finished, and one that is not there."""
+def test_cancel_reports_each_outcome(jobs):
+    """The selection includes a job that has already finished."""
     waiting, running = JobFactory(), JobFactory(leased=True)
     done = JobFactory(succeeded=True)
-    said = jobs("cancel", *ids([waiting, running, done]), "--yes")
-    assert said.code == 1
-    assert said.lines == [
+    output = jobs("cancel", *ids([waiting, running, done]), "--yes")
+    assert output.code == 1
+    assert output.lines == [
         "Cancelled: 1 job.",
         "Running, and asked to stop: 1 job.",
         f"Not changed, they had already finished: {done.pk}.",
@@ -403,12 +416,12 @@ def test_cancel_tells_of_each_kind(jobs):
     assert row(done)["status"] == Status.SUCCEEDED
 
 
-def test_run_now_tells_of_each_kind(jobs):
+def test_run_now_reports_each_outcome(jobs):
     delayed, due = JobFactory(scheduled=True), JobFactory()
     running = JobFactory(leased=True)
-    said = jobs("run-now", *ids([delayed, due, running]), 999_999, 10**30, "--yes")
-    assert said.code == 1
-    assert said.lines == [
+    output = jobs("run-now", *ids([delayed, due, running]), 999_999, 10**30, "--yes")
+    assert output.code == 1
+    assert output.lines == [
         "Due now: 1 job.",
         f"Not changed, they were already due: {due.pk}.",
         f"Not changed, they are running or finished: {running.pk}.",
@@ -418,22 +431,22 @@ def test_run_now_tells_of_each_kind(jobs):
     assert set(Job.objects.due()) == {delayed, due}
 
 
-def test_change_tells_of_each_kind(jobs):
-    """Filters alone choose what waits; --queue is where they are, --to-queue where they go."""
+def test_change_reports_each_outcome(jobs):
+    """Filters select only pending jobs. --queue filters, and --to-queue sets the new queue."""
     held, other = JobFactory(dedup_id="k", dedup_hold="finished"), JobFactory()
     holder = JobFactory(dedup_id="k", dedup_hold="finished", queue="mail")
     running = JobFactory(leased=True)
-    words = ["--to-queue=mail", "--priority=-3", "--max-attempts=5", "--yes"]
-    said = jobs("change", "--queue=default", *words)
-    assert said.code == 1
-    assert said.lines == [
+    arguments = ["--to-queue=mail", "--priority=-3", "--max-attempts=5", "--yes"]
+    output = jobs("change", "--queue=default", *arguments)
+    assert output.code == 1
+    assert output.lines == [
         "Changed: 1 job.",
         f"Not changed, another job holds their dedup id in the new queue: {held.pk}.",
     ]
     after = row(other)
     assert (after["queue"], after["priority"], after["max_attempts"]) == ("mail", -3, 5)
-    said = jobs("change", other.pk, running.pk, *words)
-    assert said.lines == [
+    output = jobs("change", other.pk, running.pk, *arguments)
+    assert output.lines == [
         f"Not changed, they already had these values: {other.pk}.",
         f"Not changed, they are running or finished: {running.pk}.",
     ]
@@ -441,13 +454,13 @@ def test_change_tells_of_each_kind(jobs):
 
 
 def test_change_of_time_and_arguments(jobs):
-    """A time without a zone is in the project's, as the times that are shown."""
+    """A time without a zone is in the project's time zone, like the times displayed."""
     job = JobFactory()
     at = "2049-07-01T08:00"
-    said = jobs(
+    output = jobs(
         "change", job.pk, f"--run-at={at}", '--kwargs={"a": 1, "b": "é"}', "--yes"
     )
-    assert (said.code, said.err) == (0, "")
+    assert (output.code, output.err) == (0, "")
     after = row(job)
     assert local_time(after["run_at"]).startswith("2049-07-01 08:00:00")
     assert (after["args"], after["kwargs"]) == ([], {"a": 1, "b": "é"})
@@ -456,7 +469,7 @@ def test_change_of_time_and_arguments(jobs):
 
 
 @pytest.mark.parametrize(
-    ("words", "says"),
+    ("arguments", "message"),
     [
         ([], "Specify at least one value to change: priority, queue"),
         (["--priority=101"], "between -100 and 100"),
@@ -465,66 +478,66 @@ def test_change_of_time_and_arguments(jobs):
         (["--delay=5", "--run-at=2049-07-01"], "not both"),
     ],
 )
-def test_a_change_that_makes_no_sense(jobs, words, says):
-    """Nothing is asked, and nothing done."""
+def test_invalid_change_is_usage_error(jobs, arguments, message):
+    """The command neither asks for confirmation nor changes anything."""
     job = JobFactory()
     before = table()
-    said = jobs("change", job.pk, *words)
-    assert said.code == 2 and says in said.err
+    output = jobs("change", job.pk, *arguments)
+    assert output.code == 2 and message in output.err
     assert table() == before
 
 
 @pytest.mark.parametrize(
-    ("word", "says"),
+    ("word", "message"),
     [
         ("--args=[1", "is not valid JSON"),
         ("--run-at=soon", "'soon' is not a valid time"),
     ],
 )
-def test_a_change_that_can_t_be_read(jobs, word, says):
-    assert says in jobs("change", 7, word).err
+def test_unparsable_change_option(jobs, word, message):
+    assert message in jobs("change", 7, word).err
 
 
-def test_a_change_to_a_queue_that_may_be_misspelt(jobs):
-    said = jobs("change", JobFactory().pk, "--to-queue=mial", "--yes")
-    assert said.code == 0
-    assert "uses the queue 'mial'. Check the spelling." in said.err
+def test_change_warns_about_misspelled_queue(jobs):
+    output = jobs("change", JobFactory().pk, "--to-queue=mial", "--yes")
+    assert output.code == 0
+    assert "uses the queue 'mial'. Check the spelling." in output.err
 
 
-def test_release_tells_of_each_kind(jobs):
-    """Filters alone choose what runs."""
+def test_release_reports_each_outcome(jobs):
+    """Without ids, filters select only running jobs."""
     waiting, done = JobFactory(), JobFactory(succeeded=True)
     running = JobFactory.create_batch(2, leased=True)
     stopped = JobFactory(leased=True, cancel_requested_at=DatabaseNow())
-    said = jobs("release", "--queue=default", "--yes")
-    assert (said.code, said.lines) == (
+    output = jobs("release", "--queue=default", "--yes")
+    assert (output.code, output.lines) == (
         0,
         ["Released from their workers and requeued: 2 jobs.", "Cancelled: 1 job."],
     )
     assert row(running[0])["status"] == Status.PENDING
     assert row(stopped)["status"] == Status.CANCELLED
-    said = jobs("release", waiting.pk, done.pk, "--yes", "--json")
-    assert said.code == 1
-    assert said.json["not_running"] == [waiting.pk, done.pk]
+    output = jobs("release", waiting.pk, done.pk, "--yes", "--json")
+    assert output.code == 1
+    assert output.json["not_running"] == [waiting.pk, done.pk]
 
 
-def test_delete_tells_of_each_kind(jobs):
-    """Filters alone choose what has ended; what waits has to be named."""
+def test_delete_reports_each_outcome(jobs):
+    """Without ids, filters select only finished jobs. Pending jobs must be given by id."""
     waiting, running = JobFactory(), JobFactory(leased=True)
     ended = [
         JobFactory(**{kind: True}) for kind in ("succeeded", "failed", "cancelled")
     ]
     kept = JobFactory(failed=True, dedup_id="a", dedup_until=DatabaseNow(300))
-    said = jobs("delete", "--queue=default", "--yes")
-    assert said.code == 1
-    assert said.lines == [
+    output = jobs("delete", "--queue=default", "--yes")
+    assert output.code == 1
+    assert output.lines == [
         "Deleted: 3 jobs.",
         f"Not changed, their dedup windows are open: {kept.pk}.",
     ]
     assert set(table()) == {waiting.pk, running.pk, kept.pk}
-    said = jobs("delete", waiting.pk, running.pk, ended[0].pk, "--yes")
-    assert said.code == 1
-    assert said.lines == [
+    output = jobs("delete", waiting.pk, running.pk, ended[0].pk, "--yes")
+    assert output.code == 1
+    assert output.lines == [
         "Deleted: 1 job.",
         f"Not changed, they are running: {running.pk}.",
         f"Not changed, they do not exist or do not match the filters: {ended[0].pk}.",
@@ -532,7 +545,7 @@ def test_delete_tells_of_each_kind(jobs):
     assert row(running)["status"] == Status.RUNNING
 
 
-MADE_FOR = {
+JOB_TRAITS_BY_ACTION = {
     "retry": {"failed": True},
     "cancel": {},
     "run-now": {"scheduled": True},
@@ -544,54 +557,54 @@ MADE_FOR = {
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.skipif(settings.DATABASE == "sqlite", reason="locks no rows")
-@pytest.mark.parametrize("verb", MADE_FOR)
-def test_178_a_locked_row_stops_nothing(jobs, verb):
-    """Case 178: the others are done, and the locked one is told."""
-    chosen = JobFactory.create_batch(3, **MADE_FOR[verb])
+@pytest.mark.parametrize("verb", JOB_TRAITS_BY_ACTION)
+def test_locked_row_does_not_stop_action(jobs, verb):
+    """The other jobs are changed, and the locked job is reported."""
+    chosen = JobFactory.create_batch(3, **JOB_TRAITS_BY_ACTION[verb])
     with locked([chosen[1]]):
-        said = jobs(*verb.split(), *ids(chosen), "--yes")
-    assert said.code == 1
-    assert said.lines[0].endswith(": 2 jobs.")
-    assert said.lines[1].endswith(f"try again: {chosen[1].pk}.")
+        output = jobs(*verb.split(), *ids(chosen), "--yes")
+    assert output.code == 1
+    assert output.lines[0].endswith(": 2 jobs.")
+    assert output.lines[1].endswith(f"try again: {chosen[1].pk}.")
 
 
-def test_filters_alone_choose_what_can_be_changed(jobs):
-    """No finished job is cancelled, and none that went well runs again by accident."""
+def test_filters_select_only_applicable_jobs(jobs):
+    """No finished job is cancelled, and no successful job is retried by accident."""
     failed, fine = JobFactory(failed=True), JobFactory(succeeded=True)
     waiting = JobFactory()
     assert jobs("retry", "--queue=default", "--yes").lines == ["Requeued: 1 job."]
     assert row(failed)["status"] == Status.PENDING
     assert row(fine)["status"] == Status.SUCCEEDED
-    said = jobs("cancel", "--task=tests.tasks.add", "--yes")
-    assert (said.code, said.lines) == (0, ["Cancelled: 2 jobs."])
-    said = jobs("retry", "--status=succeeded", "--status=cancelled", "--yes")
-    assert said.lines == ["Requeued: 3 jobs."]
+    output = jobs("cancel", "--task=tests.tasks.add", "--yes")
+    assert (output.code, output.lines) == (0, ["Cancelled: 2 jobs."])
+    output = jobs("retry", "--status=succeeded", "--status=cancelled", "--yes")
+    assert output.lines == ["Requeued: 3 jobs."]
     assert row(waiting)["status"] == Status.PENDING
 
 
 def test_filters_narrow_ids(jobs):
     one, other = JobFactory(queue="a"), JobFactory(queue="b")
-    said = jobs("cancel", one.pk, other.pk, "--queue=a", "--yes")
-    assert said.code == 1 and str(other.pk) in said.lines[-1]
+    output = jobs("cancel", one.pk, other.pk, "--queue=a", "--yes")
+    assert output.code == 1 and str(other.pk) in output.lines[-1]
     assert row(other)["status"] == Status.PENDING
 
 
-def test_more_than_one_call_changes(jobs, monkeypatch):
+def test_limit_caps_changed_jobs(jobs, monkeypatch):
     monkeypatch.setattr(batching, "ROWS", 2)
     JobFactory.create_batch(7)
-    said = jobs("cancel", "--queue=default", "--limit=5", "--yes")
-    assert (said.code, said.lines) == (0, ["Cancelled: 5 jobs."])
-    assert "only the newest 5" in said.err
+    output = jobs("cancel", "--queue=default", "--limit=5", "--yes")
+    assert (output.code, output.lines) == (0, ["Cancelled: 5 jobs."])
+    assert "only the newest 5" in output.err
     assert Job.objects.pending().count() == 2
 
 
 def test_nothing_matches(jobs):
-    said = jobs("cancel", "--queue=mial", "--yes")
-    assert (said.code, said.out) == (0, "No job matches; nothing was changed.\n")
-    assert "Check the spelling." in said.err
+    output = jobs("cancel", "--queue=mial", "--yes")
+    assert (output.code, output.out) == (0, "No job matches; nothing was changed.\n")
+    assert "Check the spelling." in output.err
 
 
-class Keyboard(io.StringIO):
+class FakeTerminalInput(io.StringIO):
     def isatty(self):
         return True
 
@@ -606,36 +619,41 @@ class Keyboard(io.StringIO):
         ("", "pending"),
     ],
 )
-def test_it_asks_with_counts(jobs, monkeypatch, typed, status):
+def test_confirmation_prompt_shows_counts(jobs, monkeypatch, typed, status):
     waiting = JobFactory()
     JobFactory(leased=True)
-    monkeypatch.setattr(sys, "stdin", Keyboard(typed))
-    said = jobs("cancel", "--queue=default")
-    assert said.out.startswith(
+    monkeypatch.setattr(sys, "stdin", FakeTerminalInput(typed))
+    output = jobs("cancel", "--queue=default")
+    assert output.out.startswith(
         "2 jobs of tests.tasks.add in queue default\nCancel 2 jobs (1 pending, 1 running)? [y/N] "
     )
     assert row(waiting)["status"] == status
-    assert said.code == (1 if status == "pending" else 0)
+    assert output.code == (1 if status == "pending" else 0)
 
 
-@pytest.mark.parametrize("verb", MADE_FOR)
-def test_what_makes_no_sense(jobs, monkeypatch, verb):
-    """Exit code 2, and nothing is changed."""
-    job = JobFactory(**MADE_FOR[verb])
+@pytest.mark.parametrize("verb", JOB_TRAITS_BY_ACTION)
+def test_action_usage_errors(jobs, monkeypatch, verb):
+    """The command exits with code 2 and changes nothing."""
+    job = JobFactory(**JOB_TRAITS_BY_ACTION[verb])
     before = row(job)
     monkeypatch.setattr(sys, "stdin", io.StringIO())
-    for words, why in [
+    for arguments, why in [
         ([job.pk], "without a terminal: add --yes"),
         ([job.pk, "--json"], "without a terminal: add --yes"),
         (["--yes"], "Specify job ids"),
         (["--queue=q", "--limit=10001"], "At most 10,000 jobs"),
         ([1, 2, "--limit=1"], "More ids were given"),
     ]:
-        said = jobs(*verb.split(), *words)
-        assert said.code == 2 and why in said.err
-    for words in (["x"], ["--limit=0", "--yes"], ["--status=odd"], ["--older-than=x"]):
+        output = jobs(*verb.split(), *arguments)
+        assert output.code == 2 and why in output.err
+    for arguments in (
+        ["x"],
+        ["--limit=0", "--yes"],
+        ["--status=odd"],
+        ["--older-than=x"],
+    ):
         with pytest.raises(CommandError):
-            call_command("jobs", *verb.split(), *words)
+            call_command("jobs", *verb.split(), *arguments)
     assert row(job) == before
 
 
@@ -651,15 +669,15 @@ def test_stats(jobs):
     JobFactory(failed=True, queue="mail")
     make_worker(queues=["mail"])
     make_worker(name="silent", last_seen_at=DatabaseNow(-100))
-    said = jobs("stats")
-    lines = [line.split() for line in said.lines]
+    output = jobs("stats")
+    lines = [line.split() for line in output.lines]
     assert ["held", "paused", "-", "1", "0", "0", "0"] in lines
     assert ["mail", "2", "2", "minutes", "2", "1", "0", "1"] in lines
-    assert "Workers: 1 live; 1 not seen for a minute." in said.out
-    assert "Failed within 1 hour: 1 job." in said.out
-    answer = jobs("stats", "--json", "--window=2h").json
-    assert answer["window"] == 7200
-    assert [queue["name"] for queue in answer["queues"]] == ["held", "mail"]
+    assert "Workers: 1 live; 1 not seen for a minute." in output.out
+    assert "Failed within 1 hour: 1 job." in output.out
+    data = jobs("stats", "--json", "--window=2h").json
+    assert data["window"] == 7200
+    assert [queue["name"] for queue in data["queues"]] == ["held", "mail"]
 
 
 def test_stats_count_failures_between_two_times(jobs):
@@ -675,15 +693,17 @@ def test_stats_count_failures_between_two_times(jobs):
     }.items():
         failures = jobs("stats", *options.split(), "--json").json["failures"]
         assert sum(one["count"] for one in failures) == count, options
-    said = jobs("stats", "--since=2001-07-01", "--until=2001-07-02")
-    assert "from 2001-07-01 00:00:00 NDT to 2001-07-02 00:00:00 NDT: 1 job." in said.out
+    output = jobs("stats", "--since=2001-07-01", "--until=2001-07-02")
+    assert (
+        "from 2001-07-01 00:00:00 NDT to 2001-07-02 00:00:00 NDT: 1 job." in output.out
+    )
     assert jobs("stats", "--since=1h", "--until=2h").code == 2
     assert jobs("stats", "--until=0001-01-01").code == 2
 
 
-def test_stats_say_where_they_stop(jobs, monkeypatch):
-    """Of queues, of what is in them, and of failures."""
-    limit_figures(monkeypatch, MOST_COUNTED=2, MOST_QUEUES=1)
+def test_stats_mark_capped_counts(jobs, monkeypatch):
+    """The number of queues, their job counts and the failure counts are all capped."""
+    patch_monitoring_limits(monkeypatch, MOST_COUNTED=2, MOST_QUEUES=1)
     monkeypatch.setattr(job_reports, "MOST_COUNTED", 2)
     JobFactory.create_batch(3, queue="a")
     JobFactory(queue="b")
@@ -704,8 +724,8 @@ def test_workers(jobs):
     make_worker(name="w1", exclude=["video"])
     make_worker(name="w2", last_seen_at=DatabaseNow(-100))
     JobFactory.create_batch(2, leased=True, worker="w1")
-    said = jobs("workers")
-    first, second = said.lines[1:]
+    output = jobs("workers")
+    first, second = output.lines[1:]
     assert first.split()[:2] == ["w1", "live"] and "mail, *" in first and " 2 " in first
     assert second.split()[:2] == ["w2", "silent"]
     one, other = jobs("workers", "--json").json
@@ -718,11 +738,15 @@ def test_schedules(jobs):
     assert none.startswith("There are no schedules. ") and "syncschedules" in none
     fine = a_schedule(every(minutes=10), args=[1, 2], name="a", ago=15 * STEP)
     tick(fine)
-    broken = a_schedule(cron("5 4 * * *", tz="Europe/Paris"), name=f"b{EVIL}")
-    Schedule.objects.filter(pk=broken.pk).update(problem=f"No such task.{EVIL}")
-    said = jobs("schedules")
-    assert "\x1b" not in said.out
-    first, second, trouble = said.lines[1:]
+    broken = a_schedule(
+        cron("5 4 * * *", tz="Europe/Paris"), name=f"b{ESCAPE_SEQUENCES}"
+    )
+    Schedule.objects.filter(pk=broken.pk).update(
+        problem=f"No such task.{ESCAPE_SEQUENCES}"
+    )
+    output = jobs("schedules")
+    assert "\x1b" not in output.out
+    first, second, trouble = output.lines[1:]
     assert first.startswith("a ") and " active " in first and "every 600 s" in first
     fine.refresh_from_db()
     assert local_time(fine.last_tick) in first and first.endswith(" 1")
@@ -730,7 +754,7 @@ def test_schedules(jobs):
     assert "No such task." in trouble
     one, other = jobs("schedules", "--json").json
     assert one["fired"] == 1 and one["last_tick"] == fine.last_tick.isoformat()
-    assert other["problem"] == f"No such task.{EVIL}"
+    assert other["problem"] == f"No such task.{ESCAPE_SEQUENCES}"
     with statements() as seen:
         jobs("schedules")
     assert len(seen) == 1
@@ -745,14 +769,14 @@ def test_schedules_fit_a_narrow_terminal(jobs, monkeypatch):
     )
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    said, stored = jobs("schedules"), Schedule.objects.get()
-    assert max(map(len, said.lines)) <= 80
+    output, stored = jobs("schedules"), Schedule.objects.get()
+    assert max(map(len, output.lines)) <= 80
     times = map(local_time, (stored.last_tick, stored.next_tick))
     for whole in (name, stored.task, "5 4 * * * Europe/Paris", "1 job", *times):
-        assert whole in said.out
+        assert whole in output.out
 
 
-def test_schedules_says_what_it_leaves_out(jobs):
+def test_schedules_reports_truncation(jobs):
     for name in ("a1", "a2", "b"):
         a_schedule(name=name)
     assert "the first 1 of 2" in jobs("schedules", "--search=a", "--limit=1").out
@@ -761,11 +785,11 @@ def test_schedules_says_what_it_leaves_out(jobs):
     ]
 
 
-def test_a_schedule_from_put_to_remove(jobs):
+def test_schedule_lifecycle(jobs):
     given = ["--task=tests.tasks.add", "--every=15m", "--args=[1,2]"]
-    said = jobs("schedules", "put", "s", *given, '--options={"dedup": {"id": "d"}}')
+    output = jobs("schedules", "put", "s", *given, '--options={"dedup": {"id": "d"}}')
     stored = Schedule.objects.get()
-    assert stored.expression == "900" and local_time(stored.next_tick) in said.out
+    assert stored.expression == "900" and local_time(stored.next_tick) in output.out
     assert "was paused" in jobs("schedules", "pause", "s", "--by=ann").out
     assert "already paused" in jobs("schedules", "pause", "s").out
     assert Schedule.objects.get().paused_by == "ann"
@@ -778,7 +802,7 @@ def test_a_schedule_from_put_to_remove(jobs):
 
 
 @pytest.mark.parametrize(
-    "words, code, text",
+    "arguments, code, text",
     [
         ("pause", 2, "pause NAME"),
         ("pause t", 1, "no schedule 't'"),
@@ -791,26 +815,26 @@ def test_a_schedule_from_put_to_remove(jobs):
         ("put t --task=tests.tasks.add --every=1h --options=[]", 2, "JSON object"),
     ],
 )
-def test_what_schedules_refuses(jobs, words, code, text):
+def test_schedules_rejects_invalid_usage(jobs, arguments, code, text):
     declared = a_schedule(origin="code", seen_at=DatabaseNow())
-    said = jobs("schedules", *words.split())
-    assert said.code == code and text in said.err
+    output = jobs("schedules", *arguments.split())
+    assert output.code == code and text in output.err
     assert Schedule.objects.get() == declared
 
 
-# --- All of them
+# --- All subcommands
 
 
 @pytest.mark.parametrize("verb", ["list", "stats", "schedules"])
 @pytest.mark.parametrize("limit", [0, -1, 10**23, "x"])
-def test_a_limit_out_of_range_is_a_usage_error(verb, limit):
+def test_out_of_range_limit_is_usage_error(verb, limit):
     with pytest.raises(CommandError, match="at least 1 and at most 1,000,000,000"):
         call_command("jobs", verb, f"--limit={limit}")
 
 
-def test_one_database(jobs):
+def test_database_option(jobs):
     job = JobFactory(using="other", failed=True)
-    assert listed(jobs("list", "--database=other")) == [job.pk]
+    assert listed_ids(jobs("list", "--database=other")) == [job.pk]
     assert jobs("list").out == "No job matches.\n"
     assert jobs("show", job.pk, "--database=other").code == 0
     assert jobs("why", job.pk, "--database=other").code == 0
@@ -821,12 +845,12 @@ def test_one_database(jobs):
     assert row(job, "other")["status"] == Status.CANCELLED
 
 
-def test_a_database_that_refuses(jobs):
-    """One line instead of a traceback; `--traceback` shows that."""
+def test_database_error_is_reported_in_one_line(jobs):
+    """The command prints one line instead of a traceback, unless --traceback is given."""
     with failing(OperationalError("gone"), times=9):
-        said = jobs("list")
-    assert said.code == 1
-    assert said.err == "Error from the database 'default': gone\n"
+        output = jobs("list")
+    assert output.code == 1
+    assert output.err == "Error from the database 'default': gone\n"
 
 
 def test_colours(jobs, monkeypatch):
@@ -837,7 +861,7 @@ def test_colours(jobs, monkeypatch):
     assert "\x1b" not in jobs("list", force_color=True).out
 
 
-def test_each_verb_explains_itself(jobs, capsys):
+def test_each_subcommand_has_help(jobs, capsys):
     for verb in VERBS:
         with pytest.raises(SystemExit) as ended:
             call_command("jobs", verb, "--help")

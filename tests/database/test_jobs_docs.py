@@ -1,4 +1,4 @@
-"""The Python of docs/jobs.md does what the text beside it says."""
+"""Tests that the Python examples in docs/jobs.md behave as documented."""
 
 import re
 
@@ -19,21 +19,21 @@ from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-TEXT = (ROOT / "docs/jobs.md").read_text()
-BLOCKS = documents.blocks("python", TEXT)
+DOC_TEXT = (ROOT / "docs/jobs.md").read_text()
+BLOCKS = documents.blocks("python", DOC_TEXT)
 WAIT, GROUP, AFTER_GROUP, AFTER, CHAIN, CANCEL, CHANGE, RETRY, RELEASE, ORIGIN = BLOCKS
 
 
-def result(code, name="done", **names):
-    found = {"Job": Job, **names}
-    exec(code, found)
-    return found[name]
+def run_example(code, name="done", **names):
+    namespace = {"Job": Job, **names}
+    exec(code, namespace)
+    return namespace[name]
 
 
-def as_described(section, jobs):
-    """Call the method that a section opens with, and return the first field that it names."""
+def call_documented_method(section, jobs):
+    """Call the first method a docs section mentions and return the first result field it names."""
     pattern = rf"## {section}\n\n`(\w+)\(\)`.*?`done\.(\w+)`"
-    [(method, field)] = re.findall(pattern, TEXT, re.S)
+    [(method, field)] = re.findall(pattern, DOC_TEXT, re.S)
     return getattr(getattr(jobs, method)(), field)
 
 
@@ -50,19 +50,19 @@ def as_described(section, jobs):
 def test_wait(traits, report):
     job = JobFactory(**traits)
     code = WAIT.replace("timeout=20", "timeout=0", 1)
-    assert result(code, "report", job=job) == report
+    assert run_example(code, "report", job=job) == report
 
 
 def test_group():
     with temporary_task(lambda number: 2 * number, name="tests.double") as double:
-        jobs = result(GROUP, "jobs", double=double)
+        jobs = run_example(GROUP, "jobs", double=double)
     jobs.update(status="failed", finished_at=DatabaseNow())
     assert jobs.wait(0)["failed"] == 3
 
 
 def test_after_group():
     with temporary_task(lambda number: 2 * number, name="tests.double") as double:
-        result(AFTER_GROUP, "number", double=double)
+        run_example(AFTER_GROUP, "number", double=double)
         group, last = Job.objects.group("import:8"), Job.objects.latest("pk")
         assert last.after_group == "import:8"
         group.cancel()
@@ -81,40 +81,42 @@ def test_after_and_chain():
 def test_cancel():
     job = JobFactory(group="import")
     JobFactory(group="export")
-    assert result(CANCEL).cancelled == {job.pk}
+    assert run_example(CANCEL).cancelled == {job.pk}
 
 
 def test_run_now():
     job = JobFactory(queue="reports", scheduled=True)
     JobFactory(scheduled=True)
     jobs = Job.objects.filter(queue="reports")
-    assert as_described("Run a delayed job now", jobs) == {job.pk}
+    assert call_documented_method("Run a delayed job now", jobs) == {job.pk}
 
 
 def test_change():
     job = JobFactory(queue="reports")
     JobFactory()
-    assert result(CHANGE).changed == {job.pk}
+    assert run_example(CHANGE).changed == {job.pk}
     job.refresh_from_db()
     assert (job.queue, job.priority) == ("night", -10)
-    assert f"no longer than {LONGEST_DATA} characters" in TEXT.replace("\n", " ")
+    assert f"no longer than {LONGEST_DATA} characters" in DOC_TEXT.replace("\n", " ")
 
 
 def test_retry():
     job = JobFactory(group="import", failed=True)
     JobFactory(group="import", succeeded=True)
-    assert result(RETRY).retried == {job.pk}
+    assert run_example(RETRY).retried == {job.pk}
 
 
 def test_force_release():
     JobFactory(pk=41, leased=True)
-    assert result(RELEASE).released == {41}
+    assert run_example(RELEASE).released == {41}
 
 
 def test_remove():
     job = JobFactory(task="shop.tasks.send")
     JobFactory(task="shop.tasks.send", failed=True)
-    assert as_described("Remove jobs", Job.objects.filter(status="pending")) == {job.pk}
+    assert call_documented_method(
+        "Remove jobs", Job.objects.filter(status="pending")
+    ) == {job.pk}
 
 
 @pytest.mark.parametrize(
@@ -130,13 +132,13 @@ def test_remove():
 )
 def test_each_section_names_the_fields_of_its_result(section, answer):
     text = "".join(
-        TEXT.partition(heading)[2].partition("\n##")[0]
+        DOC_TEXT.partition(heading)[2].partition("\n##")[0]
         for heading in ("## Manage jobs", section)
     )
     assert sorted(re.findall(r"`done\.(\w+)`", text)) == sorted(answer._fields)
 
 
-def test_where_a_job_comes_from():
+def test_dispatched_by_example():
     with temporary_task(lambda number: 2 * number, name="tests.double") as double:
-        job = result(ORIGIN, "job", double=double, day="Monday")
+        job = run_example(ORIGIN, "job", double=double, day="Monday")
     assert Job.objects.get(pk=job.pk).dispatched_by == "nightly import of Monday"

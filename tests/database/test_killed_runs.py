@@ -1,4 +1,4 @@
-"""supervisor.killed_runs: what a child is told of a run killed in another, and what it calls."""
+"""Tests for calling a killed run's callbacks in another child process."""
 
 import json
 from datetime import timedelta
@@ -24,16 +24,16 @@ pytestmark = pytest.mark.django_db(transaction=True)
 ERROR = {"attempt": 3, "worker": "host:killed", "message": "x" * 1000}
 
 
-def told(killed):
-    """What arrives at the other end of the pipe."""
+def round_trip(killed):
+    """Return the KilledRun as it arrives after being sent through the pipe as JSON."""
     return KilledRun.from_message(json.loads(json.dumps(killed.to_message())))
 
 
 @pytest.mark.parametrize(
     "outcome", [Failed(ERROR), RetryLater(timedelta(seconds=1.5), ERROR), Cancelled()]
 )
-def test_a_child_is_told_the_outcome(outcome):
-    killed = told(KilledRun(7, 2, outcome))
+def test_outcome_survives_message_round_trip(outcome):
+    killed = round_trip(KilledRun(7, 2, outcome))
     assert (killed.job_id, killed.round, killed.outcome) == (7, 2, outcome)
 
 
@@ -44,30 +44,30 @@ def working():
     working.executor.close(60, 0)
 
 
-def hand_over(working, killed):
-    """Have the executor call for it; return once that is over."""
-    working.running.add_killed(told(killed))
-    # What is not over keeps a drain and a stop waiting.
+def run_callbacks_for(working, killed):
+    """Make the executor call the killed run's callbacks, and wait until they finish."""
+    working.running.add_killed(round_trip(killed))
+    # Until its callbacks finish, the run counts as running, so a drain or a shutdown waits.
     assert len(working.running) == 1
     working.executor.call_for_killed()
     eventually(lambda: not len(working.running))
 
 
-def test_its_callback_gets_the_run_that_was_killed(working):
+def test_callback_receives_killed_run(working):
     called = []
     with temporary_task(lambda: None, name="toy.slow", on_failure=called.append):
         job = JobFactory(
             task="toy.slow", args=[1], meta={"by": 3}, failed=True, attempts=9
         )
-        hand_over(working, KilledRun(job.pk, 1, Failed(ERROR)))
+        run_callbacks_for(working, KilledRun(job.pk, 1, Failed(ERROR)))
     [ended] = called
     assert (ended.job_id, ended.task, ended.error) == (job.pk, "toy.slow", ERROR)
     assert (ended.args, ended.meta, ended.retry_in) == ([1], {"by": 3}, None)
     assert (ended.attempt, ended.worker) == (3, "host:killed")
 
 
-def test_its_failure_is_logged_with_the_task_among_the_frames(caplog):
-    """By a supervisor, in which nothing was raised."""
+def test_logged_failure_has_task_frame_in_traceback(caplog):
+    """The supervisor logs a traceback although no exception was raised in its process."""
     with temporary_task(lambda: None, name="toy.slow"):
         job = JobFactory(task="toy.slow", leased=True)
         run = TimedRun(job.processing_token, job.pk, 1.0, 0.0, None)
@@ -79,7 +79,7 @@ def test_its_failure_is_logged_with_the_task_among_the_frames(caplog):
 
 
 @pytest.mark.parametrize("more", [{"next_args": [2], "next_kwargs": {}}, {}])
-def test_it_gets_no_arguments_of_another_round(working, more):
+def test_callback_gets_no_arguments_of_later_round(working, more):
     called = []
     with temporary_task(lambda *args: None, name="toy.slow", on_retry=called.append):
         job = JobFactory(
@@ -88,13 +88,13 @@ def test_it_gets_no_arguments_of_another_round(working, more):
         Job.objects.filter(pk=job.pk).update(rerun=True, **more)
         run = TimedRun(job.processing_token, job.pk, 1.0, 0.0, 5.0)
         _, killed = TimedOutRun(run, 2.0).settle("default")
-        hand_over(working, killed)
+        run_callbacks_for(working, killed)
     [ended] = called
     assert (ended.args, ended.kwargs, ended.meta) == (None, None, {"by": 3})
     assert (ended.attempt, ended.retry_in) == (1, timedelta(seconds=5))
 
 
-def test_a_worker_that_stops_calls_what_it_has_heard_of():
+def test_stopping_worker_calls_callbacks_of_known_killed_runs():
     called = []
     worker = InProcess(options(), DrainProgress())
     worker._running.add_killed(KilledRun(JobFactory(task="toy").pk, 1, Failed(ERROR)))
@@ -104,23 +104,25 @@ def test_a_worker_that_stops_calls_what_it_has_heard_of():
     assert len(called) == 1
 
 
-def test_a_row_that_is_gone_or_of_an_unknown_task_has_nothing_to_call(working, caplog):
-    hand_over(working, KilledRun(JobFactory(task="renamed").pk, 1, Failed(ERROR)))
-    hand_over(working, KilledRun(987_654_321, 1, Failed(ERROR)))
+def test_missing_row_or_unknown_task_has_no_callbacks(working, caplog):
+    run_callbacks_for(
+        working, KilledRun(JobFactory(task="renamed").pk, 1, Failed(ERROR))
+    )
+    run_callbacks_for(working, KilledRun(987_654_321, 1, Failed(ERROR)))
     assert not [record for record in caplog.records if record.exc_info]
 
 
-def test_a_row_that_cannot_be_read_ends_no_thread(working, monkeypatch, caplog):
+def test_unreadable_row_does_not_end_thread(working, monkeypatch, caplog):
     monkeypatch.setattr(
         "django_leasequeue.worker.supervisor.killed_runs.read_claimed", None
     )
     for number in (1, 2):
-        hand_over(working, KilledRun(number, 1, Failed(ERROR)))
-    told = [record.getMessage() for record in caplog.records if record.exc_info]
-    assert [line.split(":")[0] for line in told] == ["Job 1", "Job 2"]
+        run_callbacks_for(working, KilledRun(number, 1, Failed(ERROR)))
+    messages = [record.getMessage() for record in caplog.records if record.exc_info]
+    assert [line.split(":")[0] for line in messages] == ["Job 1", "Job 2"]
 
 
-def test_what_a_worker_hears_at_its_very_end_is_called_or_told_of(caplog):
+def test_killed_run_reported_during_close_is_handled_or_logged(caplog):
     called, working = [], Working()
     late = KilledRun(987_654_321, 1, Failed(ERROR))
 

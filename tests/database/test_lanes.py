@@ -1,4 +1,7 @@
-"""The lanes: the same that a plain look at every pending job finds."""
+"""Tests that db.lanes() finds the same lanes as a scan of all pending jobs.
+
+A lane is a combination of queue and priority that has pending jobs.
+"""
 
 import random
 import time
@@ -13,7 +16,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.states import Blocked
 from tests.support.factories import JobFactory
 
-QUEUES = [
+TRICKY_QUEUE_NAMES = [
     *[
         "a",
         "A",
@@ -53,7 +56,7 @@ def lanes(queues=None):
     return db.lanes(Job.objects.using("default"), queues)
 
 
-def found(queues=None):
+def lane_keys(queues=None):
     return {(lane.queue, lane.priority) for lane in lanes(queues)}
 
 
@@ -73,41 +76,43 @@ def test_one_lane():
     assert lane.due_in <= 0
 
 
-@pytest.mark.parametrize("queue", QUEUES, ids=ascii)
+@pytest.mark.parametrize("queue", TRICKY_QUEUE_NAMES, ids=ascii)
 def test_queue_of_any_name(queue):
     JobFactory(queue=queue, priority=1)
     JobFactory(queue=queue, priority=0)
     JobFactory(queue="m")
-    assert found() == {(queue, 1), (queue, 0), ("m", 0)}
+    assert lane_keys() == {(queue, 1), (queue, 0), ("m", 0)}
 
 
-def test_every_queue_at_once():
-    """Names that some collation takes for one are lanes of their own, none left out."""
-    for queue in QUEUES:
+def test_all_queue_names_together():
+    """Names that some collations treat as equal still get separate lanes."""
+    for queue in TRICKY_QUEUE_NAMES:
         for priority in (-100, 0, 100):
             JobFactory(queue=queue, priority=priority)
-    assert found() == {(queue, p) for queue in QUEUES for p in (-100, 0, 100)}
-    for queue in QUEUES:
-        assert found([queue]) == {(queue, p) for p in (-100, 0, 100)}
+    assert lane_keys() == {
+        (queue, p) for queue in TRICKY_QUEUE_NAMES for p in (-100, 0, 100)
+    }
+    for queue in TRICKY_QUEUE_NAMES:
+        assert lane_keys([queue]) == {(queue, p) for p in (-100, 0, 100)}
 
 
-def test_lanes_of_jobs_that_run_alone():
+def test_suspect_jobs_have_separate_lanes():
     for suspect in (0, 1):
         for queue in ("a", "b"):
             JobFactory(queue=queue, suspect=suspect, recoveries=suspect)
-    for wanted, queues in [
+    for requested, queues in [
         (["b"], ["b"]),
         (["b", "a"], ["a", "b"]),
         (None, ["a", "b"]),
     ]:
-        seen = sorted((lane.solo, lane.queue) for lane in lanes(wanted))
+        seen = sorted((lane.solo, lane.queue) for lane in lanes(requested))
         assert seen == [(suspect, q) for suspect in (False, True) for q in queues]
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_lanes_and_their_heads(seed):
-    """Of jobs in any state, at any time: each lane with the time of its first."""
-    chance = random.Random(seed)
+def test_lanes_and_due_times_match_full_scan(seed):
+    """For random jobs in any state, each lane has the due time of its first job."""
+    rng = random.Random(seed)
     kinds = [
         {},
         {},
@@ -118,13 +123,11 @@ def test_lanes_and_their_heads(seed):
         {"keyed": True},
     ]
     for _ in range(80):
-        kind = chance.choice(kinds)
+        kind = rng.choice(kinds)
         JobFactory(
-            queue=chance.choice(QUEUES[:8]),
-            priority=chance.choice([-100, -1, 0, 1, 100]),
-            run_at=db.DatabaseNow(
-                chance.choice([-86400, -60, -1, 60, 3600, 86400 * 365])
-            ),
+            queue=rng.choice(TRICKY_QUEUE_NAMES[:8]),
+            priority=rng.choice([-100, -1, 0, 1, 100]),
+            run_at=db.DatabaseNow(rng.choice([-86400, -60, -1, 60, 3600, 86400 * 365])),
             **kind,
         )
     now = ExpressionWrapper(db.DatabaseNow(), UTCDateTimeField())
@@ -137,18 +140,21 @@ def test_lanes_and_their_heads(seed):
     }
     seen = {(lane.queue, lane.priority): lane.due_in for lane in lanes()}
     assert seen.keys() == expected.keys()
-    some = QUEUES[2:6]
-    assert found([*some, "none"]) == {lane for lane in seen if lane[0] in some}
+    selected_queues = TRICKY_QUEUE_NAMES[2:6]
+    assert lane_keys([*selected_queues, "none"]) == {
+        lane for lane in seen if lane[0] in selected_queues
+    }
     for key, due_in in seen.items():
         assert type(due_in) is float
         assert (due_in <= 0) == (expected[key] <= 0)
-        # Some time passes between the two looks, much less than lies between two heads.
+        # Allow for the time between the two queries, which is far less than the gaps
+        # between run_at values.
         assert abs(due_in - expected[key]) < 50
 
 
 @pytest.mark.parametrize("queues", [None, ["default"]])
 def test_all_lanes_are_measured_from_one_instant(queues):
-    """Otherwise a lane that is fetched later seems to have waited longer, and goes first."""
+    """Otherwise, a lane fetched later would seem to have waited longer, and go first."""
     run_at = db.database_now("default")
     JobFactory(run_at=run_at)
     JobFactory(
@@ -157,7 +163,7 @@ def test_all_lanes_are_measured_from_one_instant(queues):
 
     def fetch_late(execute, *arguments):
         result = execute(*arguments)
-        time.sleep(0.005)  # SQLite's clock counts milliseconds
+        time.sleep(0.005)  # SQLite's clock has 1 ms resolution
         return result
 
     with connection.execute_wrapper(fetch_late):

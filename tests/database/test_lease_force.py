@@ -1,4 +1,4 @@
-"""Force release: a running job is taken from its worker, which can write nothing any more."""
+"""Tests for force_release(), which takes a running job away from its worker."""
 
 import datetime as dt
 
@@ -14,65 +14,65 @@ from tests.support.job_rows import claim, ids, row, table
 
 
 def force_release(*jobs):
-    done = Job.objects.filter(pk__in=ids(jobs)).force_release()
-    return {kind: found for kind, found in done._asdict().items() if found}
+    result = Job.objects.filter(pk__in=ids(jobs)).force_release()
+    return {kind: job_ids for kind, job_ids in result._asdict().items() if job_ids}
 
 
-def test_a_running_job_waits_again():
-    """Due at once; no attempt, no recovery, no error; the next claim takes it."""
+def test_running_job_returns_to_pending():
+    """The job is due immediately, with no attempt, recovery or error recorded."""
     JobFactory(keyed=True, attempts=1, recoveries=1, max_attempts=3)
-    [held] = claim()
-    before = row(held)
-    assert force_release(held) == {"released": {held.id}}
-    after = row(held)
+    [claimed] = claim()
+    before = row(claimed)
+    assert force_release(claimed) == {"released": {claimed.id}}
+    after = row(claimed)
     assert after["status"] == Status.PENDING
     assert {name for name in after if after[name] != before[name]} == {
         *("status", "processing_token", "processing_until", "events")
     }
     [again] = claim()
-    assert (again.id, again.claims) == (held.id, 2)
+    assert (again.id, again.claims) == (claimed.id, 2)
 
 
-def test_its_worker_is_told_and_can_write_nothing():
-    """By its next renewal; neither that nor an outcome is taken, run again or not."""
+def test_former_worker_can_no_longer_write():
+    """The old worker's renewals and outcomes are rejected, even if the job isn't reclaimed."""
     for is_taken in (False, True):
         Job.objects.all().remove()
         job = JobFactory()
-        [held] = claim()
+        [claimed] = claim()
         force_release(job)
         if is_taken:
             claim()
         before = row(job)
-        renewal = Job.objects.renew(held.token)
-        assert held.id not in renewal.renewed | renewal.busy
-        [settled] = Job.objects.settle([(held, Succeeded("3"))])
+        renewal = Job.objects.renew(claimed.token)
+        assert claimed.id not in renewal.renewed | renewal.busy
+        [settled] = Job.objects.settle([(claimed, Succeeded("3"))])
         assert settled.verdict.value == "lost"
-        assert not Job.objects.progress(held, '{"done":1}')
+        assert not Job.objects.progress(claimed, '{"done":1}')
         assert row(job) == before
 
 
-def test_what_was_asked_of_the_run_is_done():
-    """A cancel ends the job; another run has its arguments, and a round of its own."""
+def test_cancel_and_rerun_requests_are_applied():
+    """A cancel request ends the job. A rerun starts a new round with its new arguments."""
     stopped = JobFactory(leased=True, cancel_requested_at=DatabaseNow(), group="g")
     rerun = JobFactory(
         leased=True, rerun=True, next_args=[3, 4], cancel_requested_at=DatabaseNow()
     )
-    told = force_release(stopped, rerun)
-    assert told == {"cancelled": {stopped.pk}, "released": {rerun.pk}}
+    fields = force_release(stopped, rerun)
+    assert fields == {"cancelled": {stopped.pk}, "released": {rerun.pk}}
     assert row(stopped)["status"] == Status.CANCELLED
     after = row(rerun)
     assert (after["args"], after["round"], after["status"]) == ([3, 4], 2, "pending")
 
 
-def test_a_lease_that_is_past():
-    """As when no worker is there to recover it: nothing is counted."""
+def test_expired_lease_is_released():
+    """Releasing a job that no worker has recovered doesn't count as a recovery."""
     job = JobFactory(expired=True)
     assert force_release(job) == {"released": {job.pk}}
     assert row(job)["recoveries"] == 0
 
 
-def test_what_does_not_run_is_told_and_left(monkeypatch):
-    """In steps of few rows as well."""
+def test_non_running_jobs_are_reported_and_unchanged(monkeypatch):
+    """The result is complete across several batches."""
     monkeypatch.setattr(batching, "ROWS", 2)
     running = JobFactory.create_batch(3, leased=True)
     waiting, failed, other = (
@@ -86,41 +86,41 @@ def test_what_does_not_run_is_told_and_left(monkeypatch):
     selection = Job.objects.filter(pk__in=chosen)._select()
     gone.delete()
     before = table()
-    done = lease.force_release(selection)
-    assert (done.released, done.gone) == (set(ids(running)), {gone_id})
-    assert (done.not_running, done.busy) == ({waiting.pk, failed.pk}, set())
+    result = lease.force_release(selection)
+    assert (result.released, result.gone) == (set(ids(running)), {gone_id})
+    assert (result.not_running, result.busy) == ({waiting.pk, failed.pk}, set())
     after = table()
     for one in (waiting, failed, other):
         assert after[one.pk] == before[one.pk]
     assert not hasattr(Job.objects, "force_release")
 
 
-def test_only_the_run_that_is_meant():
-    """By its number of claims; of a job that is not named it is any."""
+def test_claims_argument_selects_specific_run():
+    """A listed job is released only if its claim count matches. Others are always released."""
     meant, claimed_since, any_run = JobFactory.create_batch(3, expired=True)
     claims = {meant.pk: meant.claims + 1, claimed_since.pk: claimed_since.claims}
     claim()
     before = row(claimed_since)
     chosen = Job.objects.filter(pk__in=ids([meant, claimed_since, any_run]))
-    done = chosen.force_release(claims)
-    assert done.released == {meant.pk, any_run.pk}
-    assert (done.claimed_since, done.busy) == ({claimed_since.pk}, set())
+    result = chosen.force_release(claims)
+    assert result.released == {meant.pk, any_run.pk}
+    assert (result.claimed_since, result.busy) == ({claimed_since.pk}, set())
     assert row(claimed_since) == before
 
 
-def test_a_slot_of_its_key_is_free():
-    """The job that waits for it is called, or the job itself when it is claimed again."""
+def test_force_release_frees_concurrency_slot():
+    """The slot goes to either the waiting job or the released job itself."""
     for number in range(2):
         Job.objects.dispatch("tests.tasks.add", [1, number], concurrency="k")
-    [held] = claim()
+    [claimed] = claim()
     assert claim() == []
-    assert force_release(held) == {"released": {held.id}}
+    assert force_release(claimed) == {"released": {claimed.id}}
     [again] = claim()
-    assert again.claims + (again.id != held.id) == 2
+    assert again.claims + (again.id != claimed.id) == 2
 
 
-def test_delayed_jobs_stay_so():
-    """One that was claimed by hand before its time."""
+def test_delayed_job_stays_delayed():
+    """A job that was claimed manually before its run_at keeps that run_at."""
     later = DatabaseNow(dt.timedelta(days=1))
     job = JobFactory(leased=True, run_at=later)
     assert async_to_sync(Job.objects.filter(pk=job.pk).aforce_release)().released

@@ -1,4 +1,4 @@
-"""lease_keeper: leases are renewed, and given back for those who are gone."""
+"""Tests that LeaseKeeper renews leases and releases the jobs of exited children."""
 
 import logging
 import uuid
@@ -25,35 +25,35 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 class RecordedEvents:
-    """Remembers what the keeper told."""
+    """A recorder for the events that the keeper reports."""
 
     def __init__(self):
-        self.said, self.stopped = [], set()
+        self.entries, self.stopped = [], set()
 
     def is_stopped(self, child):
         return child in self.stopped
 
     def renewed(self, child, token, ids, at):
-        self.said.append(("renewed", child, token, ids))
+        self.entries.append(("renewed", child, token, ids))
 
     def lost(self, child, token, ids, why):
-        self.said.append(("lost", child, token, ids, why))
+        self.entries.append(("lost", child, token, ids, why))
 
     def cancelled(self, child, token, ids):
-        self.said.append(("cancelled", child, token, ids))
+        self.entries.append(("cancelled", child, token, ids))
 
     def settled(self, child, killed):
-        self.said.append(("settled", child, killed.job_id))
+        self.entries.append(("settled", child, killed.job_id))
 
     def released(self, child, ids):
-        self.said.append(("given back", child, ids))
+        self.entries.append(("given back", child, ids))
 
-    def of(self, kind):
-        return [entry for entry in self.said if entry[0] == kind]
+    def of_kind(self, kind):
+        return [entry for entry in self.entries if entry[0] == kind]
 
 
-class Kept:
-    """A running keeper that renews every 0.3 s, with its leases and events."""
+class KeeperHarness:
+    """A running LeaseKeeper that renews every 0.3 s, with its lease table and events."""
 
     def __init__(self):
         self.events, self.leases = RecordedEvents(), LeaseTable(300)
@@ -68,93 +68,93 @@ class Kept:
 
 
 @pytest.fixture
-def kept(monkeypatch):
+def harness(monkeypatch):
     monkeypatch.setattr(lease_table, "_PART", 1000)
-    kept = Kept()
+    kept = KeeperHarness()
     yield kept
     kept.keeper.close(60)
 
 
 @pytest.fixture
 def failures(monkeypatch):
-    """A list of errors that the next statements of the keeper raise."""
-    left = []
+    """Return a list of errors for the keeper's next renewals and releases to raise."""
+    errors = []
     for verb in ("renew_all", "release"):
         real = getattr(type(Job.objects.all()), verb)
 
         def failing(self, *args, real=real, **kwargs):
-            if left:
-                raise left.pop(0)
+            if errors:
+                raise errors.pop(0)
             return real(self, *args, **kwargs)
 
         monkeypatch.setattr(type(Job.objects.all()), verb, failing)
-    return left
+    return errors
 
 
-def refused():
+def connection_refused():
     return OperationalError("connection refused")
 
 
-def test_it_renews_again_and_again_and_tells_the_child(kept):
+def test_keeper_renews_repeatedly_and_notifies_child(harness):
     job = JobFactory(leased=True)
     before = job.processing_until
-    kept.hold(job)
-    eventually(lambda: len(kept.events.of("renewed")) >= 3)
+    harness.hold(job)
+    eventually(lambda: len(harness.events.of_kind("renewed")) >= 3)
     token = job.processing_token
-    assert kept.events.said[0] == ("renewed", "child", token, {job.id})
-    assert kept.events.of("lost") == []
+    assert harness.events.entries[0] == ("renewed", "child", token, {job.id})
+    assert harness.events.of_kind("lost") == []
     job.refresh_from_db()
     assert job.processing_until > before
     assert job.status == Status.RUNNING
 
 
-def test_a_token_of_which_only_the_announcement_is_known_is_renewed(kept):
+def test_announced_token_without_known_jobs_is_renewed(harness):
     job = JobFactory(leased=True)
-    kept.keeper.announce(job.processing_token, "child")
-    eventually(lambda: kept.events.of("renewed"))
+    harness.keeper.announce(job.processing_token, "child")
+    eventually(lambda: harness.events.of_kind("renewed"))
 
 
-def test_057_one_failed_renewal_loses_nothing(kept, failures):
+def test_one_failed_renewal_does_not_lose_lease(harness, failures):
     job = JobFactory(leased=True)
-    failures.append(refused())
-    kept.hold(job)
-    eventually(lambda: kept.events.of("renewed"))
+    failures.append(connection_refused())
+    harness.hold(job)
+    eventually(lambda: harness.events.of_kind("renewed"))
     assert failures == []
-    assert kept.events.of("lost") == []
+    assert harness.events.of_kind("lost") == []
 
 
 @pytest.fixture
-def unreleasable(monkeypatch):
-    """A set of tokens whose release fails."""
+def unreleasable_tokens(monkeypatch):
+    """Return a set of tokens for which release() fails."""
     tokens, real = set(), type(Job.objects.all()).release
 
     def release(self, token, *args, **options):
         if token in tokens:
-            raise refused()
+            raise connection_refused()
         return real(self, token, *args, **options)
 
     monkeypatch.setattr(type(Job.objects.all()), "release", release)
     return tokens
 
 
-def test_what_can_not_be_given_back_stops_no_renewal_and_no_other_release(
-    kept, unreleasable
+def test_failing_release_blocks_no_renewal_or_other_release(
+    harness, unreleasable_tokens
 ):
-    stuck, left, others = (JobFactory(leased=True) for _ in range(3))
-    unreleasable.add(stuck.processing_token)
-    kept.hold(stuck)
-    kept.hold(left)
-    kept.hold(others, child="sibling")
-    kept.keeper.give_back("child", None)
-    eventually(lambda: row(left)["status"] == Status.PENDING)
-    renewals = len(kept.events.of("renewed"))
-    eventually(lambda: len(kept.events.of("renewed")) > renewals + 3)
+    stuck, orphaned, others = (JobFactory(leased=True) for _ in range(3))
+    unreleasable_tokens.add(stuck.processing_token)
+    harness.hold(stuck)
+    harness.hold(orphaned)
+    harness.hold(others, child="sibling")
+    harness.keeper.give_back("child", None)
+    eventually(lambda: row(orphaned)["status"] == Status.PENDING)
+    renewals = len(harness.events.of_kind("renewed"))
+    eventually(lambda: len(harness.events.of_kind("renewed")) > renewals + 3)
     assert row(stuck)["status"] == Status.RUNNING
-    unreleasable.clear()
-    eventually(lambda: kept.events.of("given back"))
+    unreleasable_tokens.clear()
+    eventually(lambda: harness.events.of_kind("given back"))
 
 
-def test_a_renewal_that_fails_stops_no_other(kept, monkeypatch):
+def test_failing_renewal_does_not_block_others(harness, monkeypatch):
     first, second = JobFactory(leased=True), JobFactory(leased=True)
     real = type(Job.objects.all()).renew_all
 
@@ -164,29 +164,29 @@ def test_a_renewal_that_fails_stops_no_other(kept, monkeypatch):
         return real(self, tokens)
 
     monkeypatch.setattr(type(Job.objects.all()), "renew_all", renew_all)
-    kept.hold(first)
-    kept.hold(second)
-    eventually(lambda: kept.events.of("renewed"))
+    harness.hold(first)
+    harness.hold(second)
+    eventually(lambda: harness.events.of_kind("renewed"))
 
 
-def test_even_an_error_of_its_own_does_not_end_it(kept, failures):
+def test_internal_error_does_not_stop_keeper(harness, failures):
     job = JobFactory(leased=True)
     failures.append(ZeroDivisionError())
-    kept.hold(job)
-    eventually(lambda: kept.events.of("renewed"))
+    harness.hold(job)
+    eventually(lambda: harness.events.of_kind("renewed"))
 
 
-def test_a_lease_that_another_worker_has_is_told_as_lost(kept):
+def test_lease_held_by_other_worker_is_reported_as_lost(harness):
     mine, stolen = JobFactory(leased=True), JobFactory(leased=True)
-    kept.hold(mine, stolen)
-    [(_, child, token, ids, why)] = eventually(lambda: kept.events.of("lost"))
+    harness.hold(mine, stolen)
+    [(_, child, token, ids, why)] = eventually(lambda: harness.events.of_kind("lost"))
     assert (child, token, ids) == ("child", mine.processing_token, {stolen.id})
     assert why == "the job is now held by another worker"
-    eventually(lambda: kept.events.of("renewed"))
+    eventually(lambda: harness.events.of_kind("renewed"))
 
 
-def test_a_lease_that_is_past_is_lost_once_another_worker_has_it(kept, monkeypatch):
-    """Until then a transaction of the run itself may still renew it."""
+def test_expired_lease_is_lost_only_once_other_worker_takes_it(harness, monkeypatch):
+    """Until then, the run's own transaction may still renew the lease."""
     job, results = JobFactory(leased=True), []
     real = type(Job.objects.all()).renew_all
 
@@ -196,133 +196,140 @@ def test_a_lease_that_is_past_is_lost_once_another_worker_has_it(kept, monkeypat
 
     monkeypatch.setattr(type(Job.objects.all()), "renew_all", renew_all)
     end_leases(Job.objects.all())
-    kept.hold(job, lease=0.6, buffer=0.1)
+    harness.hold(job, lease=0.6, buffer=0.1)
     eventually(lambda: len(results) > 1)
     assert results[0].lost == {job.id}
-    assert kept.events.said == []
+    assert harness.events.entries == []
     Job.objects.update(processing_until=DatabaseNow(300))
-    eventually(lambda: kept.events.of("renewed"))
-    assert kept.events.of("lost") == []
+    eventually(lambda: harness.events.of_kind("renewed"))
+    assert harness.events.of_kind("lost") == []
     Job.objects.update(processing_token=uuid.uuid4())
-    eventually(lambda: kept.events.of("lost"))
+    eventually(lambda: harness.events.of_kind("lost"))
 
 
-def test_what_a_child_leaves_is_given_back_and_others_keep_theirs(kept):
-    left, others = JobFactory(leased=True), JobFactory(leased=True)
-    kept.hold(left)
-    kept.hold(others, child="sibling")
-    # On its board stands, too, what has ended since.
-    ran = {(left.processing_token, left.id), (left.processing_token, left.id + 10)}
-    kept.keeper.give_back("child", "killed by SIGKILL", ran=ran)
-    assert eventually(lambda: kept.events.of("given back")) == [
-        ("given back", "child", {left.id})
+def test_dead_child_jobs_are_released_and_siblings_keep_theirs(harness):
+    orphaned, others = JobFactory(leased=True), JobFactory(leased=True)
+    harness.hold(orphaned)
+    harness.hold(others, child="sibling")
+    # The child's shared-memory record also lists a job that has finished since.
+    ran = {
+        (orphaned.processing_token, orphaned.id),
+        (orphaned.processing_token, orphaned.id + 10),
+    }
+    harness.keeper.give_back("child", "killed by SIGKILL", ran=ran)
+    assert eventually(lambda: harness.events.of_kind("given back")) == [
+        ("given back", "child", {orphaned.id})
     ]
-    left.refresh_from_db()
-    assert (left.status, left.recoveries, left.attempts) == (Status.PENDING, 1, 0)
-    assert "killed by SIGKILL" in left.errors[-1]["message"]
+    orphaned.refresh_from_db()
+    assert (orphaned.status, orphaned.recoveries, orphaned.attempts) == (
+        Status.PENDING,
+        1,
+        0,
+    )
+    assert "killed by SIGKILL" in orphaned.errors[-1]["message"]
     assert row(others)["status"] == Status.RUNNING
 
 
-def test_a_stop_gives_back_uncounted(kept):
+def test_release_on_stop_counts_no_recovery(harness):
     job = JobFactory(leased=True)
-    kept.hold(job)
-    kept.keeper.give_back("child", None)
-    eventually(lambda: kept.events.of("given back"))
+    harness.hold(job)
+    harness.keeper.give_back("child", None)
+    eventually(lambda: harness.events.of_kind("given back"))
     job.refresh_from_db()
     assert (job.status, job.recoveries, job.errors) == (Status.PENDING, 0, [])
 
 
-def test_a_killed_run_is_told_as_soon_as_it_is_settled(kept, unreleasable):
-    """Whatever else its process left, and how long that takes: callbacks wait for it."""
+def test_killed_run_is_reported_as_soon_as_it_is_settled(harness, unreleasable_tokens):
+    """Callbacks depend on the report, so it doesn't wait for the child's other jobs."""
     late, stuck = JobFactory(leased=True), JobFactory(leased=True)
-    unreleasable.add(stuck.processing_token)
+    unreleasable_tokens.add(stuck.processing_token)
     for job in (late, stuck):
-        kept.hold(job)
+        harness.hold(job)
     run = TimedRun(late.processing_token, late.id, 1.0, 0.0, None)
-    kept.keeper.give_back("child", None, [TimedOutRun(run, 6.0)])
-    told = [("settled", "child", late.id)]
-    assert eventually(lambda: kept.events.of("settled")) == told
+    harness.keeper.give_back("child", None, [TimedOutRun(run, 6.0)])
+    reported = [("settled", "child", late.id)]
+    assert eventually(lambda: harness.events.of_kind("settled")) == reported
     assert row(late)["status"] == Status.FAILED
-    assert kept.events.of("given back") == []
-    unreleasable.clear()
-    eventually(lambda: kept.events.of("given back"))
-    assert kept.events.of("settled") == told
+    assert harness.events.of_kind("given back") == []
+    unreleasable_tokens.clear()
+    eventually(lambda: harness.events.of_kind("given back"))
+    assert harness.events.of_kind("settled") == reported
 
 
-def test_giving_back_waits_for_the_database(kept, failures):
+def test_release_is_retried_after_database_error(harness, failures):
     job = JobFactory(leased=True)
-    failures.extend([refused(), refused()])
-    kept.hold(job)
-    kept.keeper.give_back("child", None)
-    eventually(lambda: kept.events.of("given back"))
+    failures.extend([connection_refused(), connection_refused()])
+    harness.hold(job)
+    harness.keeper.give_back("child", None)
+    eventually(lambda: harness.events.of_kind("given back"))
     assert row(job)["status"] == Status.PENDING
 
 
-def test_giving_back_waits_for_a_row_that_is_locked(kept, second_connection):
+def test_release_is_retried_while_row_is_locked(harness, second_connection):
     if not second_connection.features.has_select_for_update:
         pytest.skip("rows can't be locked here")
     job = JobFactory(leased=True)
-    kept.hold(job)
+    harness.hold(job)
     with transaction.atomic():
         Job.objects.select_for_update().get(pk=job.pk)
         with paused(Job.objects.all().__class__, "release", after=True) as release:
-            kept.keeper.give_back("child", None)
+            harness.keeper.give_back("child", None)
             release.wait()
-        assert kept.events.of("given back") == []
-    eventually(lambda: kept.events.of("given back"))
+        assert harness.events.of_kind("given back") == []
+    eventually(lambda: harness.events.of_kind("given back"))
     assert row(job)["status"] == Status.PENDING
 
 
-def test_giving_back_is_given_up_when_the_leases_are_over(
-    kept, failures, caplog, monkeypatch
+def test_release_is_abandoned_after_leases_expire(
+    harness, failures, caplog, monkeypatch
 ):
     job = JobFactory(leased=True)
-    failures.extend(refused() for _ in range(10_000))
-    kept.hold(job, lease=0.4, buffer=0.1)
-    kept.keeper.give_back("child", None)
-    assert eventually(lambda: kept.events.of("given back")) == [
+    failures.extend(connection_refused() for _ in range(10_000))
+    harness.hold(job, lease=0.4, buffer=0.1)
+    harness.keeper.give_back("child", None)
+    assert eventually(lambda: harness.events.of_kind("given back")) == [
         ("given back", "child", set())
     ]
     levels = [record.levelno for record in caplog.records]
     assert logging.ERROR in levels
 
 
-def test_a_claim_that_arrives_after_its_sender_died_is_found(kept, monkeypatch):
-    """The token is looked for twice: a commit may overtake the news of the death."""
+def test_claim_committed_after_child_death_is_released(harness, monkeypatch):
+    """The keeper checks the token twice, since the claim may commit after the child died."""
     job = JobFactory()
     token = JobFactory.build(leased=True).processing_token
-    kept.keeper.announce(token, "child")
+    harness.keeper.announce(token, "child")
     with paused(type(Job.objects.all()), "release", after=True) as first:
-        kept.keeper.give_back("child", "killed by SIGKILL")
+        harness.keeper.give_back("child", "killed by SIGKILL")
         first.wait()
         taken = JobFactory.build(leased=True)
         fields = ("status", "processing_until", "started_at", "last_attempted_at")
         values = {name: getattr(taken, name) for name in fields}
         Job.objects.filter(pk=job.pk).update(processing_token=token, **values)
     eventually(lambda: row(job)["status"] == Status.PENDING)
-    eventually(lambda: kept.events.of("given back"))
-    # It had not started, so that it has no part in the death.
+    eventually(lambda: harness.events.of_kind("given back"))
+    # The job hadn't started, so the death doesn't count against it.
     assert row(job)["recoveries"] == 0
 
 
-def test_a_child_without_anything_is_done_at_once(kept):
-    kept.keeper.give_back("child", "killed by SIGKILL")
-    assert eventually(lambda: kept.events.of("given back")) == [
+def test_child_without_jobs_is_reported_immediately(harness):
+    harness.keeper.give_back("child", "killed by SIGKILL")
+    assert eventually(lambda: harness.events.of_kind("given back")) == [
         ("given back", "child", set())
     ]
 
 
-def test_close_finishes_what_is_to_be_given_back(monkeypatch):
-    kept, job = Kept(), JobFactory(leased=True)
+def test_close_finishes_pending_releases(monkeypatch):
+    kept, job = KeeperHarness(), JobFactory(leased=True)
     kept.hold(job)
     kept.keeper.give_back("child", None)
     kept.keeper.close(60)
     assert row(job)["status"] == Status.PENDING
 
 
-def test_close_waits_no_longer_than_it_may(failures):
-    kept, job = Kept(), JobFactory(leased=True)
-    failures.extend(refused() for _ in range(10_000))
+def test_close_respects_timeout(failures):
+    kept, job = KeeperHarness(), JobFactory(leased=True)
+    failures.extend(connection_refused() for _ in range(10_000))
     kept.hold(job)
     kept.keeper.give_back("child", None)
     with in_thread(lambda: kept.keeper.close(0.2)):
@@ -331,7 +338,7 @@ def test_close_waits_no_longer_than_it_may(failures):
     kept.keeper._thread.join(60)
 
 
-def test_a_claim_of_which_nothing_is_known_is_looked_for_for_a_while(monkeypatch):
+def test_unconfirmed_claim_is_checked_for_limited_time(monkeypatch):
     now = [1000.0]
     monkeypatch.setattr(clock, "now", lambda: now[0])
     unknown = OrphanedJobs("child", [Holding("token", "child", 0.0)], None)
@@ -340,10 +347,10 @@ def test_a_claim_of_which_nothing_is_known_is_looked_for_for_a_while(monkeypatch
     assert unknown.is_over
 
 
-def test_a_lease_counts_from_before_its_renewal_was_sent(monkeypatch):
-    """The database may have renewed it then, however late its answer is."""
-    now, told = [1000.0], []
-    events = SimpleNamespace(renewed=lambda child, token, ids, at: told.append(at))
+def test_lease_counts_from_before_renewal_was_sent(monkeypatch):
+    """The database may have renewed the lease at that moment, however late it responds."""
+    now, reported = [1000.0], []
+    events = SimpleNamespace(renewed=lambda child, token, ids, at: reported.append(at))
     job, leases = JobFactory(leased=True), LeaseTable(300)
     leases.announce(job.processing_token, "child")
     leases.claimed(job.processing_token, {(300, 30, 1000.0): [job.id]})
@@ -359,17 +366,17 @@ def test_a_lease_counts_from_before_its_renewal_was_sent(monkeypatch):
     monkeypatch.setattr(clock, "now", lambda: now[0])
     holding = Holding(job.processing_token, "child", 0.0)
     LeaseKeeper("default", leases, events)._renew([holding])
-    assert told == [1000.0]
+    assert reported == [1000.0]
 
 
-def test_a_claim_that_commits_after_the_look_for_it_is_given_back():
-    """A child may die while the database still carries out its claim."""
+def test_claim_committed_after_first_check_is_released():
+    """A child may die while the database is still executing its claim."""
     job, token = JobFactory(), uuid.uuid4()
-    left = OrphanedJobs("child", [Holding(token, "child", 0.0)], "died")
-    left.give_back("default")
+    orphaned = OrphanedJobs("child", [Holding(token, "child", 0.0)], "died")
+    orphaned.give_back("default")
     leased = JobFactory.build(leased=True)
     names = ("status", "processing_until", "started_at", "last_attempted_at")
     values = {name: getattr(leased, name) for name in names}
     Job.objects.filter(pk=job.pk).update(processing_token=token, **values)
-    left.give_back("default")
+    orphaned.give_back("default")
     assert row(job)["status"] == Status.PENDING

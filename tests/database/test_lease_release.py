@@ -1,4 +1,4 @@
-"""Release: jobs given back by token, after a stop or after a death."""
+"""Tests for releasing jobs by token, after a worker stops or dies."""
 
 import datetime as dt
 import uuid
@@ -23,18 +23,18 @@ from tests.support.job_rows import (
     time_of_reruns,
 )
 
-DEATH = "killed by SIGKILL"
+CAUSE_OF_DEATH = "killed by SIGKILL"
 
 
-def held(count=1, **options):
-    """Jobs that this worker holds by one token."""
+def create_claimed_jobs(count=1, **options):
+    """Create jobs and claim them all with one token."""
     JobFactory.create_batch(count, **options)
     return claim()
 
 
-def test_a_stop_counts_nothing():
-    """Pending again and due at once; no attempt, no recovery, no error."""
-    [job] = held(recoveries=1, attempts=1)
+def test_release_on_stop_counts_nothing():
+    """The job is pending and due again, with no attempt, recovery or error recorded."""
+    [job] = create_claimed_jobs(recoveries=1, attempts=1)
     before = row(job)
     assert Job.objects.release(job.token) == {job.id}
     after = row(job)
@@ -45,23 +45,25 @@ def test_a_stop_counts_nothing():
     assert (again.id, again.claims, again.recoveries) == (job.id, 2, 1)
 
 
-def test_a_death_is_recorded():
-    """recoveries + 1 and an entry in errors that says how and who; attempts as they were."""
-    [job] = held(attempts=1, recoveries=1, errors=[{"message": "before"}])
-    assert Job.objects.release(job.token, death=DEATH) == {job.id}
+def test_worker_death_is_recorded():
+    """A death adds a recovery and an error with the cause and the worker, but no attempt."""
+    [job] = create_claimed_jobs(
+        attempts=1, recoveries=1, errors=[{"message": "before"}]
+    )
+    assert Job.objects.release(job.token, death=CAUSE_OF_DEATH) == {job.id}
     after = row(job)
     assert after["status"] == Status.PENDING
     assert (after["recoveries"], after["attempts"]) == (2, 1)
     before, death = after["errors"]
     assert before == {"message": "before"}
-    assert DEATH in death["message"]
+    assert CAUSE_OF_DEATH in death["message"]
     assert (death["worker"], death["attempt"]) == (job.worker, 2)
     assert dt.datetime.fromisoformat(death["at"]) >= job.claimed_at
 
 
-def test_all_jobs_of_the_token():
-    """All it holds, and nothing of any other token."""
-    jobs = held(3)
+def test_release_covers_all_jobs_of_token():
+    """Jobs held by other tokens are unchanged."""
+    jobs = create_claimed_jobs(3)
     other = JobFactory(leased=True)
     before = row(other)
     assert Job.objects.release(jobs[0].token) == {job.id for job in jobs}
@@ -69,47 +71,45 @@ def test_all_jobs_of_the_token():
     assert row(other) == before
 
 
-def test_only_these_of_them():
-    """With ids only those, and only if the token holds them."""
-    first, second, third = held(3)
-    stranger = JobFactory(leased=True)
-    before = {job: row(job) for job in (second.id, stranger.pk)}
-    released = Job.objects.release(first.token, ids=[first.id, third.id, stranger.pk])
+def test_release_only_given_ids():
+    """With `ids`, only those jobs are released, and only if the token holds them."""
+    first, second, third = create_claimed_jobs(3)
+    other_job = JobFactory(leased=True)
+    before = {job: row(job) for job in (second.id, other_job.pk)}
+    released = Job.objects.release(first.token, ids=[first.id, third.id, other_job.pk])
     assert released == {first.id, third.id}
     assert {job: row(job) for job in before} == before
 
 
-def test_no_ids():
-    """An empty list of ids is none of them, not all."""
-    [job] = held()
+def test_empty_ids_releases_nothing():
+    [job] = create_claimed_jobs()
     assert Job.objects.release(job.token, ids=[]) == set()
     assert row(job)["status"] == Status.RUNNING
 
 
-def test_twice():
-    """The second time there is nothing left to give back."""
-    [job] = held()
-    Job.objects.release(job.token, death=DEATH)
+def test_release_is_idempotent():
+    [job] = create_claimed_jobs()
+    Job.objects.release(job.token, death=CAUSE_OF_DEATH)
     before = row(job)
-    assert Job.objects.release(job.token, death=DEATH) == set()
+    assert Job.objects.release(job.token, death=CAUSE_OF_DEATH) == set()
     assert row(job) == before
 
 
 @pytest.mark.parametrize("left", [-5, 29])
-@pytest.mark.parametrize("death", [None, DEATH])
-def test_past_or_within_the_buffer(left, death):
-    """A lease that ends is left to the next claim, which may be on its way."""
-    [job] = held()
+@pytest.mark.parametrize("death", [None, CAUSE_OF_DEATH])
+def test_expired_or_expiring_lease_is_not_released(left, death):
+    """Such a job is left for the next claim to recover, which may already be in progress."""
+    [job] = create_claimed_jobs()
     Job.objects.filter(pk=job.id).update(processing_until=DatabaseNow(left))
     before = row(job)
     assert Job.objects.release(job.token, death=death) == set()
     assert row(job) == before
 
 
-@pytest.mark.parametrize("death", [None, DEATH])
-def test_rerun(death):
-    """The interrupted run is followed by the one that a dispatch asked for."""
-    [job] = held(attempts=1, recoveries=1)
+@pytest.mark.parametrize("death", [None, CAUSE_OF_DEATH])
+def test_release_starts_requested_rerun(death):
+    """The interrupted run is followed by the rerun that a dispatch requested."""
+    [job] = create_claimed_jobs(attempts=1, recoveries=1)
     Job.objects.filter(pk=job.id).update(
         rerun=True, next_args=[8, 9], next_kwargs={"c": 1}
     )
@@ -126,10 +126,10 @@ def test_rerun(death):
     assert len(after["errors"]) == (1 if death else 0)
 
 
-@pytest.mark.parametrize("death", [None, DEATH])
-def test_job_that_was_to_be_cancelled(death):
-    """It doesn't run any more, which is what was asked for; a death is kept, not counted."""
-    [job] = held()
+@pytest.mark.parametrize("death", [None, CAUSE_OF_DEATH])
+def test_release_cancels_job_with_cancel_request(death):
+    """The job is cancelled. A death is recorded in errors, but not counted as a recovery."""
+    [job] = create_claimed_jobs()
     Job.objects.filter(pk=job.id).update(cancel_requested_at=DatabaseNow())
     assert Job.objects.release(job.token, death=death) == {job.id}
     after = row(job)
@@ -140,41 +140,44 @@ def test_job_that_was_to_be_cancelled(death):
 
 
 def test_errors_are_capped(settings):
-    """The newest MAX_ERRORS are kept."""
+    """Only the newest MAX_ERRORS entries are kept."""
     settings.LEASEQUEUE = {"MAX_ERRORS": 2}
-    [job] = held(errors=[{"message": "1"}, {"message": "2"}])
-    Job.objects.release(job.token, death=DEATH)
-    assert [DEATH in error["message"] for error in row(job)["errors"]] == [False, True]
+    [job] = create_claimed_jobs(errors=[{"message": "1"}, {"message": "2"}])
+    Job.objects.release(job.token, death=CAUSE_OF_DEATH)
+    assert [CAUSE_OF_DEATH in error["message"] for error in row(job)["errors"]] == [
+        False,
+        True,
+    ]
 
 
-def test_088_removed_row():
-    """A job that was deleted is not given back, and comes not back."""
-    [job] = held()
+def test_deleted_job_is_not_released():
+    """Releasing a deleted job doesn't recreate its row."""
+    [job] = create_claimed_jobs()
     Job.objects.all().delete()
-    assert Job.objects.release(job.token, death=DEATH) == set()
+    assert Job.objects.release(job.token, death=CAUSE_OF_DEATH) == set()
     assert table() == {}
 
 
 def test_unknown_token():
-    """A token that took nothing is no error."""
-    held()
+    """Releasing a token that holds no jobs isn't an error."""
+    create_claimed_jobs()
     before = table()
-    assert Job.objects.release(uuid.uuid4(), death=DEATH) == set()
+    assert Job.objects.release(uuid.uuid4(), death=CAUSE_OF_DEATH) == set()
     assert table() == before
 
 
 def test_without_skip_locked(monkeypatch):
-    """A server that can't pass over locked rows serves as well."""
+    """Releasing also works on a server that doesn't support SKIP LOCKED."""
     monkeypatch.setattr(connection.features, "has_select_for_update_skip_locked", False)
-    [job] = held()
+    [job] = create_claimed_jobs()
     assert Job.objects.release(job.token) == {job.id}
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("death", [None, DEATH])
-def test_113_all_of_a_release_or_nothing(death):
-    """The process may end before any of its statements; no job is left half given back."""
-    jobs = held(3)
+@pytest.mark.parametrize("death", [None, CAUSE_OF_DEATH])
+def test_release_is_atomic(death):
+    """No job is left half released, whichever statement the process dies before."""
+    jobs = create_claimed_jobs(3)
     before = table()
     for passed in range(100):
         try:
@@ -188,21 +191,21 @@ def test_113_all_of_a_release_or_nothing(death):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_passing_trouble_is_rerun():
-    """A deadlock or two: given back all the same, and the death counted once."""
-    [job] = held()
+def test_transient_error_is_retried():
+    """After two deadlocks, the job is still released and the death is counted once."""
+    [job] = create_claimed_jobs()
     with failing(deadlock(), times=2, match="processing_until") as refused:
-        assert Job.objects.release(job.token, death=DEATH) == {job.id}
+        assert Job.objects.release(job.token, death=CAUSE_OF_DEATH) == {job.id}
     assert len(refused) == 2
     assert row(job)["recoveries"] == 1
     assert len(row(job)["errors"]) == 1
 
 
 @pytest.mark.django_db(transaction=True)
-def test_trouble_that_stays_is_raised(monkeypatch):
-    """Bounded: if it never comes through, the lease ends by itself."""
+def test_persistent_error_is_raised(monkeypatch):
+    """Retries are time-limited. If the release never succeeds, the lease just expires."""
     monkeypatch.setattr(lease, "RERUN_FOR", 0.3)
-    [job] = held()
+    [job] = create_claimed_jobs()
     before = row(job)
     always = failing(deadlock(), times=10**6, match="processing_until")
     with time_of_reruns(), always as refused, pytest.raises(DatabaseError):
@@ -213,16 +216,16 @@ def test_trouble_that_stays_is_raised(monkeypatch):
 
 @pytest.mark.django_db(databases=["default", "other"])
 def test_other_database():
-    """`using(alias)` gives back there."""
+    """`using(alias)` releases jobs in that database."""
     JobFactory(using="other")
     [job] = claim(using="other")
     assert Job.objects.release(job.token) == set()
     assert Job.objects.using("other").release(job.token) == {job.id}
 
 
-def test_many_that_are_alike_share_a_statement():
-    """Those of a queue with a buffer of its own, too; of the others each has its own."""
-    jobs = held(40)
+def test_similar_jobs_are_released_in_one_statement():
+    """Releasing 38 similar jobs takes as many statements as releasing two."""
+    jobs = create_claimed_jobs(40)
     with statements() as few:
         Job.objects.release(jobs[0].token, ids=[job.id for job in jobs[:2]])
     with statements() as many:
@@ -231,35 +234,35 @@ def test_many_that_are_alike_share_a_statement():
     assert len(many) == len(few)
 
 
-def test_each_of_many_gets_what_it_needs(settings):
-    """Reruns, cancels, leases that end and other buffers among those that are alike."""
+def test_special_cases_in_large_release(settings):
+    """Reruns, cancels, expiring leases and per-queue buffers are each handled correctly."""
     settings.LEASEQUEUE = {"QUEUES": {"late": {"LEASE": 300, "SAFETY_BUFFER": 100}}}
-    jobs = [job.id for job in held(12)]
+    jobs = [job.id for job in create_claimed_jobs(12)]
     late = JobFactory(queue="late")
     token = row(jobs[0])["processing_token"]
     claim(token=token, queues="late")
     rerun, cancelled, ending, gone = jobs[1::3]
-    mine = Job.objects.filter
-    mine(pk=rerun).update(rerun=True)
-    mine(pk=cancelled).update(cancel_requested_at=DatabaseNow())
-    mine(pk=ending).update(processing_until=DatabaseNow(1))
-    mine(pk=late.pk).update(processing_until=DatabaseNow(90))
-    mine(pk=gone).delete()
+    filter_jobs = Job.objects.filter
+    filter_jobs(pk=rerun).update(rerun=True)
+    filter_jobs(pk=cancelled).update(cancel_requested_at=DatabaseNow())
+    filter_jobs(pk=ending).update(processing_until=DatabaseNow(1))
+    filter_jobs(pk=late.pk).update(processing_until=DatabaseNow(90))
+    filter_jobs(pk=gone).delete()
     released = Job.objects.release(token)
     assert released == set(jobs) - {ending, gone}
-    assert mine(status=Status.PENDING).count() == 9
+    assert filter_jobs(status=Status.PENDING).count() == 9
     assert (row(rerun)["round"], row(cancelled)["status"]) == (2, Status.CANCELLED)
     assert {row(ending)["status"], row(late)["status"]} == {Status.RUNNING}
 
 
 @pytest.mark.django_db(transaction=True)
-def test_locked_rows_are_passed_over_among_many():
-    """And no row of another worker is waited for."""
+def test_locked_rows_are_skipped():
+    """The release doesn't wait for another worker's locked row either."""
     if connection.vendor == "sqlite":
         pytest.skip("it locks the file")
-    stranger = JobFactory(leased=True)
-    jobs = held(5)
-    with locked([jobs[2], stranger]):
+    other_job = JobFactory(leased=True)
+    jobs = create_claimed_jobs(5)
+    with locked([jobs[2], other_job]):
         released = Job.objects.release(jobs[0].token)
     assert released == {job.id for job in jobs} - {jobs[2].id}
     assert row(jobs[2])["status"] == Status.RUNNING

@@ -1,4 +1,4 @@
-"""Renew: which leases start anew, and what is said of the others."""
+"""Tests for Job.objects.renew(): which leases it extends, and how it reports the rest."""
 
 import uuid
 
@@ -16,123 +16,125 @@ from tests.support.helpers import failing
 from tests.support.job_rows import claim, deadlock, ids, row, table, time_of_reruns
 
 
-def leased(token, **options):
+def create_leased_job(token, **options):
     return JobFactory(leased=True, processing_token=token, **options)
 
 
-def lasts(job):
-    """Seconds from now, by the database's clock, until the job's lease ends."""
-    found = Job.objects.filter(pk=job.pk).annotate(now=DatabaseNow())
-    return (found.get().processing_until - found.get().now).total_seconds()
+def lease_seconds_left(job):
+    """Return the seconds until the job's lease ends, by the database's clock."""
+    queryset = Job.objects.filter(pk=job.pk).annotate(now=DatabaseNow())
+    return (queryset.get().processing_until - queryset.get().now).total_seconds()
 
 
-def test_lease_starts_anew():
-    """The end moves to now plus the whole lease; nothing else of the row changes."""
+def test_renew_extends_lease():
+    """The lease ends one full lease duration from now, and no other column changes."""
     token = uuid.uuid4()
-    job = leased(token, processing_until=DatabaseNow(100))
+    job = create_leased_job(token, processing_until=DatabaseNow(100))
     before = row(job)
     assert Job.objects.renew(token) == Renewal({job.pk}, set(), set())
     after = row(job)
-    assert 280 < lasts(job) <= 300
+    assert 280 < lease_seconds_left(job) <= 300
     assert after.pop("processing_until") > before.pop("processing_until")
     assert after == before
 
 
-def test_all_jobs_of_the_token_at_once():
-    """However many it holds, and none of any other token."""
+def test_renew_extends_all_jobs_of_token():
+    """All jobs leased with the token are renewed, and no job of another token is."""
     token = uuid.uuid4()
-    mine = [leased(token, processing_until=DatabaseNow(100)) for _ in range(3)]
+    own_jobs = [
+        create_leased_job(token, processing_until=DatabaseNow(100)) for _ in range(3)
+    ]
     other = JobFactory(leased=True)
     before = row(other)
-    assert Job.objects.renew(token).renewed == set(ids(mine))
-    assert min(lasts(job) for job in mine) > 200
+    assert Job.objects.renew(token).renewed == set(ids(own_jobs))
+    assert min(lease_seconds_left(job) for job in own_jobs) > 200
     assert row(other) == before
 
 
-def test_each_queue_has_its_lease(settings):
-    """Jobs of one token in several queues get each their own queue's lease."""
+def test_renew_uses_lease_setting_of_each_queue(settings):
+    """When a token holds jobs in several queues, each job gets its queue's LEASE."""
     settings.LEASEQUEUE = {"QUEUES": {"long": {"LEASE": 3000}, "short": {"LEASE": 90}}}
     token = uuid.uuid4()
-    long, short, usual = (leased(token, queue=name) for name in ("long", "short", "x"))
+    long, short, usual = (
+        create_leased_job(token, queue=name) for name in ("long", "short", "x")
+    )
     assert Job.objects.renew(token).renewed == {long.pk, short.pk, usual.pk}
-    assert lasts(long) > 2900
-    assert lasts(short) <= 90
-    assert 200 < lasts(usual) <= 300
+    assert lease_seconds_left(long) > 2900
+    assert lease_seconds_left(short) <= 90
+    assert 200 < lease_seconds_left(usual) <= 300
 
 
-@pytest.mark.parametrize("left", [-5, 0, 29])
-def test_too_late(left):
-    """Past, or with no more than the safety buffer left, a lease is not brought back."""
+@pytest.mark.parametrize("seconds_left", [-5, 0, 29])
+def test_expired_or_nearly_expired_lease_is_not_renewed(seconds_left):
+    """A lease that has expired or is within the safety buffer is reported as lost."""
     token = uuid.uuid4()
-    job = leased(token, processing_until=DatabaseNow(left))
+    job = create_leased_job(token, processing_until=DatabaseNow(seconds_left))
     before = row(job)
     assert Job.objects.renew(token) == Renewal(set(), {job.pk}, set())
     assert row(job) == before
 
 
-def test_buffer_of_each_queue(settings):
-    """The buffer that counts is the queue's own."""
+def test_renew_uses_safety_buffer_of_each_queue(settings):
     settings.LEASEQUEUE = {"QUEUES": {"bold": {"SAFETY_BUFFER": 0}}}
     token = uuid.uuid4()
-    bold = leased(token, queue="bold", processing_until=DatabaseNow(29))
-    usual = leased(token, queue="x", processing_until=DatabaseNow(29))
+    bold = create_leased_job(token, queue="bold", processing_until=DatabaseNow(29))
+    usual = create_leased_job(token, queue="x", processing_until=DatabaseNow(29))
     assert Job.objects.renew(token) == Renewal({bold.pk}, {usual.pk}, set())
 
 
-def test_nothing_held():
-    """A token without jobs is no error: the last may have just been settled."""
+def test_renew_token_without_jobs():
+    """A token without jobs isn't an error, as its last job may have just finished."""
     JobFactory(leased=True)
     before = table()
     assert Job.objects.renew(uuid.uuid4()) == Renewal(set(), set(), set())
     assert table() == before
 
 
-def test_one_late_job_does_not_spoil_the_others():
-    """Each job of the token is judged by itself."""
+def test_lost_lease_does_not_prevent_renewing_others():
     token = uuid.uuid4()
-    late = leased(token, processing_until=DatabaseNow(1))
-    lasting = leased(token)
+    late = create_leased_job(token, processing_until=DatabaseNow(1))
+    lasting = create_leased_job(token)
     assert Job.objects.renew(token) == Renewal({lasting.pk}, {late.pk}, set())
 
 
-def test_settled_or_removed_meanwhile(monkeypatch):
-    """What has ended between look and lock is held no more: neither renewed nor lost."""
+def test_job_finished_or_deleted_during_renewal(monkeypatch):
+    """A job that ends before its row is locked is reported as neither renewed nor lost."""
     JobFactory.create_batch(3)
     settled, removed, kept = claim()
-    real = db.lock_available
+    original = db.lock_available
 
     def take(rows):
-        monkeypatch.setattr(db, "lock_available", real)
+        monkeypatch.setattr(db, "lock_available", original)
         Job.objects.settle([(settled, Succeeded())])
         Job.objects.filter(pk=removed.id).delete()
-        return real(rows)
+        return original(rows)
 
     monkeypatch.setattr(db, "lock_available", take)
     assert Job.objects.renew(kept.token) == Renewal({kept.id}, set(), set())
     assert set(table()) == {settled.id, kept.id}
 
 
-def test_lease_ends_while_it_waits_for_the_lock(monkeypatch):
-    """The update looks at the clock again, since a statement's time is that of its start."""
+def test_lease_expires_while_waiting_for_row_lock(monkeypatch):
+    """The UPDATE rechecks the expiry, since each statement sees the time it started at."""
     JobFactory.create_batch(2)
     late, kept = claim()
-    real = db.lock_available
+    original = db.lock_available
 
     def take(rows):
-        monkeypatch.setattr(db, "lock_available", real)
-        taken = real(rows)
+        monkeypatch.setattr(db, "lock_available", original)
+        taken = original(rows)
         Job.objects.filter(pk=late.id).update(processing_until=DatabaseNow(-1))
         return taken
 
     monkeypatch.setattr(db, "lock_available", take)
-    found = Job.objects.renew(kept.token)
-    # The first pass was undone as a whole, with what the patch did in it.
-    assert found == Renewal({late.id, kept.id}, set(), set())
-    assert min(lasts(row_of) for row_of in Job.objects.all()) > 200
+    renewal = Job.objects.renew(kept.token)
+    # The first attempt was rolled back, including the expiry that the patch wrote.
+    assert renewal == Renewal({late.id, kept.id}, set(), set())
+    assert min(lease_seconds_left(row_of) for row_of in Job.objects.all()) > 200
 
 
-def test_088_a_removed_row_comes_not_back():
-    """Renewing a job that was deleted is no error and makes no row."""
+def test_renew_does_not_recreate_deleted_job():
+    """Renewing a deleted job doesn't raise an error or create a row."""
     JobFactory()
     [held] = claim()
     Job.objects.all().delete()
@@ -141,8 +143,8 @@ def test_088_a_removed_row_comes_not_back():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_passing_trouble_is_rerun():
-    """A deadlock or two, and the lease is renewed all the same."""
+def test_renew_retries_transient_errors():
+    """The lease is renewed despite two deadlocks."""
     JobFactory()
     [held] = claim()
     with failing(deadlock(), times=2, match="UPDATE") as refused:
@@ -151,8 +153,8 @@ def test_passing_trouble_is_rerun():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_trouble_that_stays_is_raised(monkeypatch):
-    """The keeper hears of it in good time and keeps its own count of the lease."""
+def test_renew_raises_persistent_error(monkeypatch):
+    """The error is raised soon, so the supervisor can track the lease's expiry itself."""
     monkeypatch.setattr(lease, "RERUN_FOR", 0.3)
     JobFactory()
     [held] = claim()
@@ -164,8 +166,8 @@ def test_trouble_that_stays_is_raised(monkeypatch):
     assert row(held) == before
 
 
-def test_without_skip_locked(monkeypatch):
-    """On a server that can't pass over locked rows it waits for them instead."""
+def test_renew_without_skip_locked_support(monkeypatch):
+    """On a database without SKIP LOCKED, renew() waits for locked rows instead."""
     monkeypatch.setattr(connection.features, "has_select_for_update_skip_locked", False)
     JobFactory()
     [held] = claim()
@@ -173,8 +175,8 @@ def test_without_skip_locked(monkeypatch):
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_other_database():
-    """`using(alias)` renews there."""
+def test_renew_on_other_database():
+    """renew() uses the database selected with using()."""
     JobFactory(using="other")
     [held] = claim(using="other")
     assert Job.objects.renew(held.token).renewed == set()

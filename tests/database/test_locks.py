@@ -1,4 +1,4 @@
-"""Locks, and what a statement sees: asked for, and then seen with a second connection."""
+"""Tests for row locks and isolation levels, verified with a second connection."""
 
 import contextlib
 import datetime as dt
@@ -11,7 +11,7 @@ from django_leasequeue import db
 from django_leasequeue.db import deletes
 from django_leasequeue.db.transactions import read_committed
 from django_leasequeue.models import Job
-from tests.admin.pages import step_of
+from tests.admin.pages import create_step
 from tests.models import Effect
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread
@@ -30,18 +30,18 @@ def rows():
     return Job._base_manager.using("default")
 
 
-def run(sql, of=connection):
-    with of.cursor() as cursor:
+def execute_sql(sql, conn=connection):
+    with conn.cursor() as cursor:
         cursor.execute(sql)
 
 
-def lock(job, of):
-    """Lock a job's row in a transaction of another connection, which goes on."""
-    of.set_autocommit(False)
-    run(f"SELECT id FROM leasequeue_job WHERE id = {job.pk} FOR UPDATE", of)
+def lock_job_row(job, conn):
+    """Lock the job's row on the given connection and leave that transaction open."""
+    conn.set_autocommit(False)
+    execute_sql(f"SELECT id FROM leasequeue_job WHERE id = {job.pk} FOR UPDATE", conn)
 
 
-# --- Found by key and by a condition
+# --- Filtering by primary key and an extra condition
 
 CONDITIONS = [
     {"status": "running"},
@@ -58,8 +58,8 @@ CONDITIONS = [
 
 
 @pytest.mark.parametrize("condition", CONDITIONS, ids=range(len(CONDITIONS)))
-def test_by_key_finds_the_same(condition):
-    """The form in which the condition is sent changes nothing of what it means."""
+def test_with_ids_matches_same_rows_as_filter(condition):
+    """with_ids() writes the condition differently in SQL, but it matches the same rows."""
     jobs = [
         JobFactory(),
         JobFactory(dedup_id="a' OR 1 = 1 -- %s"),
@@ -78,18 +78,18 @@ def test_by_key_finds_the_same(condition):
 # --- Locks
 
 
-def test_who_writes_by_key_waits_for_no_other_row(
+def test_write_by_id_does_not_wait_for_unrelated_row_lock(
     row_locks, transactional_db, second_connection
 ):
-    """Not in a table of a few rows either, nearly all of which are written."""
+    """Writes skip unrelated rows even when they cover nearly all of a small table."""
     jobs = JobFactory.create_batch(40)
     for job in jobs:
-        step_of(job, name="a")
+        create_step(job, name="a")
     locked = jobs.pop(2)
-    lock(locked, second_connection)
-    run(
+    lock_job_row(locked, second_connection)
+    execute_sql(
         f"SELECT id FROM leasequeue_step WHERE job_id = {locked.pk} FOR UPDATE",
-        of=second_connection,
+        conn=second_connection,
     )
     ids = [job.pk for job in jobs]
     writes = {
@@ -103,7 +103,9 @@ def test_who_writes_by_key_waits_for_no_other_row(
         ),
     }
     setting = "innodb_lock_wait_timeout = 1"
-    run(f"SET {'lock_timeout = 100' if connection.vendor == 'postgresql' else setting}")
+    execute_sql(
+        f"SET {'lock_timeout = 100' if connection.vendor == 'postgresql' else setting}"
+    )
     waited = []
     for name, write in writes.items():
         try:
@@ -118,27 +120,27 @@ def test_who_writes_by_key_waits_for_no_other_row(
 
 
 @transactional
-def test_take_passes_over_locked_rows(row_locks, second_connection):
-    """Rows that another connection holds are left out, and the others are ours."""
+def test_lock_available_skips_locked_rows(row_locks, second_connection):
+    """Rows locked by another connection are skipped, and the rest are locked."""
     jobs = JobFactory.create_batch(3)
-    lock(jobs[1], second_connection)
+    lock_job_row(jobs[1], second_connection)
     with transaction.atomic():
         assert db.lock_available(rows().order_by("pk")) == [jobs[0], jobs[2]]
     second_connection.rollback()
 
 
 @transactional
-def test_wait_for_waits(row_locks, second_connection):
-    """It comes back with the row as the connection that had it has left it."""
+def test_lock_rows_waits_for_locked_row(row_locks, second_connection):
+    """lock_rows() returns the row as the other connection committed it."""
     job = JobFactory()
-    lock(job, second_connection)
+    lock_job_row(job, second_connection)
 
     def wait():
         with transaction.atomic():
             return db.lock_rows(rows().filter(pk=job.pk))
 
     with in_thread(wait) as waiting:
-        run("UPDATE leasequeue_job SET priority = 7", second_connection)
+        execute_sql("UPDATE leasequeue_job SET priority = 7", second_connection)
         assert waiting.is_running
         second_connection.commit()
         [seen] = waiting.result()
@@ -146,69 +148,80 @@ def test_wait_for_waits(row_locks, second_connection):
 
 
 @transactional
-def test_write_transaction_keeps_other_writers_out(second_connection):
-    """On SQLite from its start, so that what it reads can't change before it writes."""
+def test_write_transaction_blocks_other_writers_on_sqlite(second_connection):
+    """The write lock is taken at the start, so rows can't change between read and write."""
     if connection.features.has_select_for_update:
         pytest.skip("only where there is one lock for all")
     JobFactory()
-    run("PRAGMA busy_timeout = 0", second_connection)
+    execute_sql("PRAGMA busy_timeout = 0", second_connection)
     with db.write_transaction(rows()):
         assert db.keeps_others_out("default")
         with pytest.raises(Exception, match="locked"):
-            run("UPDATE leasequeue_job SET priority = 7", second_connection)
-    run("UPDATE leasequeue_job SET priority = 7", second_connection)
+            execute_sql("UPDATE leasequeue_job SET priority = 7", second_connection)
+    execute_sql("UPDATE leasequeue_job SET priority = 7", second_connection)
     assert not db.keeps_others_out("default")
 
 
 @transactional
-def test_write_transaction_keeps_no_writer_out(row_locks, second_connection):
+def test_write_transaction_allows_other_writers_with_row_locks(
+    row_locks, second_connection
+):
     job = JobFactory()
     with db.write_transaction(rows()):
         assert not db.keeps_others_out("default")
         JobFactory()
-        theirs = f"UPDATE leasequeue_job SET priority = 7 WHERE id = {job.pk}"
-        run(theirs, second_connection)
+        other_update = f"UPDATE leasequeue_job SET priority = 7 WHERE id = {job.pk}"
+        execute_sql(other_update, second_connection)
 
 
-# --- What a statement sees
+# --- Isolation levels
 
-LEVELS = ["READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"]
+ISOLATION_LEVELS = [
+    "READ UNCOMMITTED",
+    "READ COMMITTED",
+    "REPEATABLE READ",
+    "SERIALIZABLE",
+]
 
 
 @contextlib.contextmanager
-def transaction_of(level):
+def transaction_with_isolation(level):
     if connection.vendor == "mysql":
-        run(f"SET SESSION TRANSACTION ISOLATION LEVEL {level}")
+        execute_sql(f"SET SESSION TRANSACTION ISOLATION LEVEL {level}")
         if connection.mysql_is_mariadb:
-            # Else a locking read refuses what the snapshot hides, see test_dedup_isolation.
-            run("SET SESSION innodb_snapshot_isolation = OFF")
+            # With snapshot isolation on, a locking read raises an error for rows that
+            # are newer than the snapshot. See test_dedup_isolation.py.
+            execute_sql("SET SESSION innodb_snapshot_isolation = OFF")
     try:
         with transaction.atomic():
             if connection.vendor != "mysql":
-                run(f"SET TRANSACTION ISOLATION LEVEL {level}")
+                execute_sql(f"SET TRANSACTION ISOLATION LEVEL {level}")
             yield
     finally:
         if connection.vendor == "mysql":
-            run("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+            execute_sql("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
             if connection.mysql_is_mariadb:
-                run("SET SESSION innodb_snapshot_isolation = DEFAULT")
+                execute_sql("SET SESSION innodb_snapshot_isolation = DEFAULT")
 
 
 @transactional
-@pytest.mark.parametrize("level", LEVELS)
+@pytest.mark.parametrize("level", ISOLATION_LEVELS)
 def test_reads_are_fresh(row_locks, second_connection, level):
-    """As the server says, and as it turns out when another connection commits meanwhile."""
-    with transaction_of(level):
-        assert Job.objects.count() == 0  # a snapshot is taken, if there is one
+    """reads_are_fresh() agrees with whether another connection's commit is visible."""
+    with transaction_with_isolation(level):
+        assert Job.objects.count() == 0  # takes the snapshot, if any
         fresh = db.reads_are_fresh(connections["default"])
-        run("INSERT INTO tests_effect (name, pid) VALUES ('new', 1)", second_connection)
+        execute_sql(
+            "INSERT INTO tests_effect (name, pid) VALUES ('new', 1)", second_connection
+        )
         seen = Effect.objects.exists()
         if connection.vendor == "mysql":
             assert db.locking_read_is_fresh(connection)
             assert Effect.objects.select_for_update().exists()
     if connection.vendor == "mysql":
-        # Dirty reads see what may never be: no ground to decide anything on. SERIALIZABLE
-        # reads with locks, so that it sees the newest but is not what was asked about.
+        # READ UNCOMMITTED doesn't count as fresh, because it sees rows that may be
+        # rolled back. SERIALIZABLE doesn't count either: it sees the latest rows, but
+        # only by turning every read into a locking read.
         assert (fresh, seen) == (level == "READ COMMITTED", level != "REPEATABLE READ")
     else:
         assert not db.locking_read_is_fresh(connection)
@@ -218,13 +231,13 @@ def test_reads_are_fresh(row_locks, second_connection, level):
 
 @transactional
 def test_reads_are_fresh_outside_of_transactions():
-    """Each statement is its own then, whatever the level."""
+    """In autocommit mode, each statement is its own transaction at any isolation level."""
     assert db.reads_are_fresh(connections["default"])
 
 
 @transactional
-def test_read_committed_is_for_its_own_transaction(row_locks):
-    """Not for those that its callbacks begin, nor for later ones."""
+def test_read_committed_only_affects_its_own_transaction(row_locks):
+    """Later transactions, even in on_commit callbacks, use the configured isolation level."""
     seen = []
 
     def note():
@@ -242,14 +255,14 @@ def test_read_committed_is_for_its_own_transaction(row_locks):
 
 
 @transactional
-def test_reads_without_autocommit(row_locks):
-    """A transaction that was begun by turning autocommit off is one, too."""
+def test_reads_are_fresh_without_autocommit(row_locks):
+    """A transaction started by turning off autocommit is detected too."""
     transaction.set_autocommit(False)
     try:
         assert db.reads_are_fresh(connections["default"])
         transaction.rollback()
         session = "SESSION " if connection.vendor == "mysql" else ""
-        run(f"SET {session}TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        execute_sql(f"SET {session}TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         assert not db.reads_are_fresh(connections["default"])
     finally:
         transaction.rollback()
@@ -257,8 +270,8 @@ def test_reads_without_autocommit(row_locks):
         connection.close()
 
 
-def test_a_row_that_is_gone_is_not_waited_for():
-    """As one that is locked would be, for as long as the counting may take."""
+def test_count_skipped_does_not_wait_for_missing_row():
+    """A locked row is retried until the timeout, but a deleted row is not."""
     rows = Job.objects.all()
     with statements() as sent:
         counted = db.count_skipped(rows, 10**9, 3600)

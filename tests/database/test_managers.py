@@ -1,4 +1,4 @@
-"""Job.objects: its adjectives, and what its verbs refuse."""
+"""Tests for the status filters of Job.objects and the methods that reject filters."""
 
 import uuid
 
@@ -10,7 +10,7 @@ from tests.support.factories import JobFactory
 from tests.tasks import add
 
 
-def test_adjectives():
+def test_status_filters():
     due = JobFactory()
     later = JobFactory(scheduled=True)
     running = JobFactory(leased=True)
@@ -27,7 +27,7 @@ def test_adjectives():
 
 
 @pytest.mark.parametrize(
-    "verb",
+    "operation",
     [
         lambda jobs: jobs.dispatch(add, [1, 2]),
         lambda jobs: jobs.dispatch_many([add.spec(1, 2)]),
@@ -38,7 +38,7 @@ def test_adjectives():
     ],
     ids=["dispatch", "dispatch_many", "claim", "renew", "settle", "release"],
 )
-def test_a_verb_of_the_whole_queue_refuses_a_filter(verb):
-    """It would be ignored: release() of one queue's jobs gave back another's."""
+def test_table_wide_methods_reject_filtered_queryset(operation):
+    """The filter would be ignored, so release() could affect jobs of other queues."""
     with pytest.raises(TypeError, match="would ignore the filter"):
-        verb(Job.objects.filter(queue="mail"))
+        operation(Job.objects.filter(queue="mail"))

@@ -1,6 +1,7 @@
-"""Verbs in a transaction that the caller manages by hand, with autocommit turned off.
+"""Tests for job operations in a manually managed transaction (autocommit off).
 
-Django does not hear of its end, so there is no on_commit; nor can its isolation be changed.
+Django isn't notified when such a transaction ends, so on_commit() is unavailable. The
+transaction's isolation level can't be changed either.
 """
 
 import contextlib
@@ -19,23 +20,24 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @contextlib.contextmanager
-def by_hand(end, level="repeatable read"):
-    """A transaction, under one snapshot unless told else; `end`: commit or rollback."""
+def manual_transaction(finish, level="repeatable read"):
+    """Run the block with autocommit off, then call `finish` (commit or rollback)."""
     with isolation(level):
         transaction.set_autocommit(False)
         try:
-            # On SQLite a SAVEPOINT before any write would begin, and its release commit.
+            # Write first to start the transaction. Otherwise, on SQLite, a SAVEPOINT
+            # would start it and releasing the savepoint would commit it.
             Job.objects.filter(pk=0).update(priority=0)
             yield
-            end()
+            finish()
         finally:
             transaction.rollback()
             transaction.set_autocommit(True)
 
 
 @pytest.mark.parametrize("end", [transaction.commit, transaction.rollback])
-def test_what_is_done_to_jobs(end):
-    """It is as the transaction: all of it or nothing, a request to a running job too."""
+def test_job_operations_commit_or_roll_back_with_transaction(end):
+    """All changes are atomic, including the request to cancel a running job."""
     traits = {
         "cancel": {"concurrency_key": "k"},
         "ask": {"leased": True},
@@ -46,35 +48,37 @@ def test_what_is_done_to_jobs(end):
         "remove": {},
     }
     jobs = {verb: JobFactory(**trait) for verb, trait in traits.items()}
-    with by_hand(end):
+    with manual_transaction(end):
         for verb, job in jobs.items():
-            wanted = {"queue": "mail"} if verb == "change" else {}
+            changes = {"queue": "mail"} if verb == "change" else {}
             act = getattr(Job.objects.filter(pk=job.pk), verb.replace("ask", "cancel"))
-            act(**wanted)
+            act(**changes)
     rows = Job.objects.in_bulk()
     before = {verb: job.status for verb, job in jobs.items()}
     after = {
         verb: getattr(rows.get(job.pk), "status", "") for verb, job in jobs.items()
     }
-    asked = rows[jobs["ask"].pk].cancel_requested_at is not None
+    cancel_requested = rows[jobs["ask"].pk].cancel_requested_at is not None
     assert rows[jobs["change"].pk].queue == (
         "default" if end is transaction.rollback else "mail"
     )
     if end is transaction.rollback:
-        assert (after, asked) == (before, False)
+        assert (after, cancel_requested) == (before, False)
         return
     done = {"cancel": Status.CANCELLED, "retry": Status.PENDING, "remove": ""}
     assert after == before | done | {"force_release": Status.PENDING}
-    assert asked
+    assert cancel_requested
 
 
-def test_dispatches_and_pauses():
-    """Also what waits for a group, of which a worker's look is to tell the end."""
+def test_dispatch_and_pause_in_manual_transaction():
+    """Jobs dispatched with after_group stay blocked until a worker checks the group."""
     options = [{}, {"dedup": "d"}, {"concurrency": "k"}, {"after_group": "g"}]
-    with by_hand(transaction.commit):
-        Job.objects.dispatch_many([add.using(**one).spec(1, 2) for one in options])
-        for one in options:
-            Job.objects.dispatch(add, (1, 2), **one)
+    with manual_transaction(transaction.commit):
+        Job.objects.dispatch_many(
+            [add.using(**kwargs).spec(1, 2) for kwargs in options]
+        )
+        for kwargs in options:
+            Job.objects.dispatch(add, (1, 2), **kwargs)
         assert Queue.objects.pause("mail")
     assert Job.objects.count() == 2 * len(options) - 1
     assert Queue.objects.paused().get().name == "mail"
@@ -82,13 +86,13 @@ def test_dispatches_and_pauses():
 
 
 @pytest.mark.parametrize("many", [False, True], ids=["one", "many"])
-def test_a_dispatch_that_a_running_job_answers(many):
-    """What it changes of that job would else wait for a commit of which Django does not hear."""
+def test_duplicate_of_running_job_is_updated_without_on_commit(many):
+    """The running job is updated immediately, since on_commit() is unavailable."""
     once = add.using(dedup=Dedup("d", ttl=600, until="finished", extend=True))
     job = once.dispatch(1, 2).job
     claim()
     before = row(job)
-    with by_hand(transaction.commit, "read committed"):
+    with manual_transaction(transaction.commit, "read committed"):
         if many:
             [done] = Job.objects.dispatch_many([once.spec(1, 2)])
         else:

@@ -1,4 +1,4 @@
-"""Middleware: context managers that the setting MIDDLEWARE puts around each run."""
+"""Tests for the context managers that the MIDDLEWARE setting wraps around each run."""
 
 import asyncio
 import contextlib
@@ -30,26 +30,26 @@ from tests.support.task_runs import (
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-# What has happened, in order.
-SEEN = []
+# Events recorded by the test middleware and tasks, in order.
+EVENTS = []
 TENANT = contextvars.ContextVar("tenant", default=None)
 
 
 @pytest.fixture(autouse=True)
-def nothing_seen_yet():
-    SEEN.clear()
+def clear_events():
+    EVENTS.clear()
 
 
 @contextlib.contextmanager
 def outer(context):
-    SEEN.append(("outer", context.job_id))
+    EVENTS.append(("outer", context.job_id))
     try:
         yield
     except BaseException as error:
-        SEEN.append(("outer saw", error))
+        EVENTS.append(("outer saw", error))
         raise
     finally:
-        SEEN.append("outer ends")
+        EVENTS.append("outer ends")
 
 
 @contextlib.contextmanager
@@ -57,20 +57,20 @@ def in_tenant(context):
     token = TENANT.set(context.meta.get("tenant"))
     yield
     TENANT.reset(token)
-    SEEN.append("tenant ends")
+    EVENTS.append("tenant ends")
 
 
 @contextlib.asynccontextmanager
 async def waits(context):
     await asyncio.sleep(0)
-    SEEN.append("waits")
+    EVENTS.append("waits")
     yield
     await asyncio.sleep(0)
-    SEEN.append("waits ends")
+    EVENTS.append("waits ends")
 
 
 class Swallows:
-    """Would make every exception go away."""
+    """Middleware that tries to suppress every exception."""
 
     def __init__(self, context):
         pass
@@ -117,27 +117,27 @@ def no_manager(context):
     return 7
 
 
-def listed(*names):
-    """The setting, with what this module has of these names."""
+def use_middleware(*names):
+    """Override the MIDDLEWARE setting with the named middleware from this module."""
     paths = [f"{__name__}.{name}" for name in names]
     return override_settings(LEASEQUEUE={"MIDDLEWARE": paths})
 
 
-def give(value="x"):
-    SEEN.append(("task", TENANT.get()))
+def succeed(value="x"):
+    EVENTS.append(("task", TENANT.get()))
     return value
 
 
-async def give_soon(value="x"):
+async def async_succeed(value="x"):
     await asyncio.sleep(0)
-    return give(value)
+    return succeed(value)
 
 
 def fail():
     raise KeyError("the task's own")
 
 
-async def fail_soon():
+async def async_fail():
     fail()
 
 
@@ -157,60 +157,60 @@ def run_atomic(function, **fields):
     return ended.outcome
 
 
-def by_thread(function, **fields):
+def run_in_thread(function, **fields):
     return run(function, job=claimed(**fields))
 
 
-def by_loop(function, **fields):
+def run_in_event_loop(function, **fields):
     return arun(function, job=claimed(**fields))
 
 
-WAYS = pytest.mark.parametrize(
+each_run_mode = pytest.mark.parametrize(
     ("go", "good", "bad"),
     [
-        (by_thread, give, fail),
-        (run_atomic, give, fail),
-        (by_loop, give_soon, fail_soon),
-        (by_thread, give_soon, fail_soon),
+        (run_in_thread, succeed, fail),
+        (run_atomic, succeed, fail),
+        (run_in_event_loop, async_succeed, async_fail),
+        (run_in_thread, async_succeed, async_fail),
     ],
     ids=["plain", "atomic", "async", "async in a thread"],
 )
 
 
-@WAYS
-def test_they_are_entered_in_order_and_left_in_reverse(go, good, bad):
-    with listed("outer", "in_tenant"):
+@each_run_mode
+def test_middleware_is_entered_in_order_and_exited_in_reverse(go, good, bad):
+    with use_middleware("outer", "in_tenant"):
         meta = {"tenant": "a"} if go is run_atomic else '{"tenant": "a"}'
         assert go(good, meta=meta) == Succeeded('"x"')
-    (_, job_id), *rest = SEEN
+    (_, job_id), *rest = EVENTS
     assert isinstance(job_id, int)
     assert rest == [("task", "a"), "tenant ends", "outer ends"]
     assert TENANT.get() is None
 
 
-@WAYS
-def test_they_see_what_the_task_raised(go, good, bad):
-    with listed("outer"):
+@each_run_mode
+def test_middleware_sees_task_exception(go, good, bad):
+    with use_middleware("outer"):
         assert isinstance(go(bad), Failed)
-    [_, (_, error), _] = SEEN
+    [_, (_, error), _] = EVENTS
     assert isinstance(error, KeyError)
 
 
-def test_an_async_manager_is_entered_around_async_tasks():
-    with listed("outer", "waits"):
-        assert by_loop(give_soon) == Succeeded('"x"')
-    assert SEEN[1:] == ["waits", ("task", None), "waits ends", "outer ends"]
+def test_async_middleware_wraps_async_task():
+    with use_middleware("outer", "waits"):
+        assert run_in_event_loop(async_succeed) == Succeeded('"x"')
+    assert EVENTS[1:] == ["waits", ("task", None), "waits ends", "outer ends"]
 
 
-def test_a_plain_task_has_no_use_for_an_async_manager(caplog):
-    with listed("waits", "outer"):
-        assert by_thread(give) == Succeeded('"x"')
-    assert SEEN[1:] == [("task", None), "outer ends"]
+def test_async_middleware_is_skipped_for_sync_task(caplog):
+    with use_middleware("waits", "outer"):
+        assert run_in_thread(succeed) == Succeeded('"x"')
+    assert EVENTS[1:] == [("task", None), "outer ends"]
     [line] = [r.getMessage() for r in caplog.records if r.exc_info]
     assert line.startswith("Job 41 ") and f"{__name__}.waits" in line
 
 
-BROKEN = [
+BROKEN_MIDDLEWARE = [
     "raises",
     "raises_before",
     "raises_after",
@@ -220,15 +220,15 @@ BROKEN = [
 ]
 
 
-@pytest.mark.parametrize("broken", BROKEN)
-@WAYS
-def test_what_they_raise_changes_nothing(go, good, bad, broken, caplog):
-    """It is logged once, with the job, and the others are entered and left all the same."""
-    with listed("outer", broken, "in_tenant"):
+@pytest.mark.parametrize("broken", BROKEN_MIDDLEWARE)
+@each_run_mode
+def test_middleware_error_does_not_change_outcome(go, good, bad, broken, caplog):
+    """The error is logged once with the job id, and the other middleware still runs."""
+    with use_middleware("outer", broken, "in_tenant"):
         assert go(good) == Succeeded('"x"')
         [record] = [r for r in caplog.records if r.exc_info]
         assert record.job_id and f"{__name__}.{broken}" in record.getMessage()
-        assert SEEN[-2:] == ["tenant ends", "outer ends"]
+        assert EVENTS[-2:] == ["tenant ends", "outer ends"]
         caplog.clear()
         outcome = go(bad)
         assert isinstance(outcome, Failed)
@@ -245,15 +245,15 @@ def can_not_report(context):
         raise RuntimeError(f"no report of {error}") from error
 
 
-def refuse(card):
+def decline_card(card):
     raise ValueError(f"{card} was refused")
 
 
 @pytest.mark.parametrize("redact", [None, "card"])
-def test_what_a_task_hides_is_not_logged(redact, caplog):
-    """Though what they raise quotes the task's error and has it for its cause."""
-    with listed("can_not_report"):
-        run(refuse, "4111-1111", options={"redact": redact})
+def test_middleware_error_log_is_redacted(redact, caplog):
+    """Redacted arguments stay hidden when middleware quotes and chains the task's error."""
+    with use_middleware("can_not_report"):
+        run(decline_card, "4111-1111", options={"redact": redact})
     assert [r for r in caplog.records if r.exc_info]
     assert "no report of" in caplog.text and "in refuse" in caplog.text
     assert ("4111" in caplog.text) is (redact is None)
@@ -275,22 +275,22 @@ def write_row():
     Effect.objects.create()
 
 
-def test_a_transaction_that_they_leave_open_is_rolled_back(caplog):
-    with listed("leaves_open"):
-        assert by_thread(write_row) == Succeeded("null")
+def test_transaction_left_open_by_middleware_is_rolled_back(caplog):
+    with use_middleware("leaves_open"):
+        assert run_in_thread(write_row) == Succeeded("null")
     assert "middleware left a transaction open on default" in caplog.text
     assert not connection.in_atomic_block
     assert not Effect.objects.exists()
 
 
-@pytest.mark.parametrize("go", [by_loop, by_thread])
-def test_around_an_async_task_it_is_taken_for_the_tasks(go):
-    """Both have the connections of one thread, which are looked at only at the end."""
+@pytest.mark.parametrize("go", [run_in_event_loop, run_in_thread])
+def test_transaction_left_open_by_async_middleware_fails_task(go):
+    """Middleware and task share one thread's connections, which are only checked at the end."""
 
     async def write():
         await Effect.objects.acreate()
 
-    with listed("leaves_open_there"):
+    with use_middleware("leaves_open_there"):
         outcome = go(write)
     assert isinstance(outcome, Failed)
     assert outcome.error["exception_class"].endswith("TransactionLeftOpen")
@@ -298,21 +298,21 @@ def test_around_an_async_task_it_is_taken_for_the_tasks(go):
     assert not Effect.objects.exists()
 
 
-@WAYS
-def test_what_they_swallow_is_the_outcome_all_the_same(go, good, bad):
-    with listed("Swallows"):
+@each_run_mode
+def test_middleware_cannot_suppress_task_exception(go, good, bad):
+    with use_middleware("Swallows"):
         assert isinstance(go(bad), Failed)
 
         def discard():
             raise Discard("no use")
 
-        if go is by_thread:
+        if go is run_in_thread:
             assert isinstance(go(discard, max_attempts=9), Failed)
             assert isinstance(go(bad, max_attempts=9), RetryLater)
 
 
-def test_an_atomic_task_commits_within_them(monkeypatch):
-    """Entered before its transaction, so that nothing of theirs breaks it or is undone."""
+def test_middleware_runs_outside_atomic_task_transaction(monkeypatch):
+    """Middleware can't break the task's transaction, and its writes aren't rolled back."""
 
     def write():
         Effect.objects.create(name="by the task")
@@ -325,19 +325,19 @@ def test_an_atomic_task_commits_within_them(monkeypatch):
         assert not connection.in_atomic_block
 
     monkeypatch.setattr(sys.modules[__name__], "writes", writes, raising=False)
-    with listed("writes"):
+    with use_middleware("writes"):
         assert isinstance(run_atomic(write), Failed)
     assert list(Effect.objects.values_list("name", flat=True)) == ["before"]
 
 
-def test_no_job_that_cannot_be_called_enters_them():
-    with listed("outer"):
-        assert isinstance(by_thread(give, recoveries=9, lost_alone=9), Failed)
-        assert isinstance(by_thread(give, args="[1, 2, 3]"), Failed)
-    assert SEEN == []
+def test_middleware_is_skipped_if_task_cannot_be_called():
+    with use_middleware("outer"):
+        assert isinstance(run_in_thread(succeed, recoveries=9, lost_alone=9), Failed)
+        assert isinstance(run_in_thread(succeed, args="[1, 2, 3]"), Failed)
+    assert EVENTS == []
 
 
-def test_a_run_that_is_cancelled_on_the_way_in_leaves_what_it_entered():
+def test_cancellation_while_entering_exits_entered_middleware():
     entered = []
 
     @contextlib.asynccontextmanager
@@ -357,16 +357,16 @@ def test_a_run_that_is_cancelled_on_the_way_in_leaves_what_it_entered():
 
     sys.modules[__name__].stuck = stuck
     try:
-        with listed("outer", "stuck"), registered(give_soon):
+        with use_middleware("outer", "stuck"), registered(async_succeed):
             asyncio.run(cancel())
     finally:
         del sys.modules[__name__].stuck
-    assert SEEN[1:] == ["outer ends"]
+    assert EVENTS[1:] == ["outer ends"]
 
 
-def test_what_the_task_held_is_freed_without_a_collection():
+def test_task_locals_are_freed_without_garbage_collection():
     class Held:
-        """Something that a task holds."""
+        """An object referenced by a local variable of the task."""
 
     seen = []
 
@@ -377,20 +377,20 @@ def test_what_the_task_held_is_freed_without_a_collection():
 
     gc.disable()
     try:
-        with listed("Swallows"):
-            by_thread(task)
+        with use_middleware("Swallows"):
+            run_in_thread(task)
         assert seen[0]() is None
     finally:
         gc.enable()
 
 
-def test_without_any_nothing_is_looked_up(monkeypatch):
+def test_no_middleware_skips_connection_checks(monkeypatch):
     assert middleware.loaded() == ()
     monkeypatch.setattr(middleware, "JobConnections", None)
-    assert by_thread(give) == Succeeded('"x"')
+    assert run_in_thread(succeed) == Succeeded('"x"')
 
 
-def test_what_cannot_be_imported_keeps_the_worker_from_starting():
+def test_unimportable_middleware_raises_on_load():
     with (
         override_settings(LEASEQUEUE={"MIDDLEWARE": ["not_there.middleware"]}),
         pytest.raises(ModuleNotFoundError),

@@ -1,4 +1,4 @@
-"""The migrations: forward, back and forward with rows, and the tables that they leave."""
+"""Tests for applying and reversing the migrations, and for the resulting schema."""
 
 import os
 import subprocess
@@ -34,9 +34,9 @@ def query(using, sql, params=None):
         return cursor.fetchall()
 
 
-def django(*arguments, **environment):
-    """Run a management command in a process of its own; returns what it printed."""
-    done = subprocess.run(
+def run_django_command(*arguments, **environment):
+    """Run a management command in a subprocess and return its stdout."""
+    process = subprocess.run(
         [sys.executable, "-W", "error", "-m", "django", *arguments],
         capture_output=True,
         text=True,
@@ -44,17 +44,17 @@ def django(*arguments, **environment):
         env={**worker_environment(), **environment},
         timeout=2 * DEADLINE,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert process.returncode == 0, process.stdout + process.stderr
+    return process.stdout
 
 
-# --- The code and its migrations
+# --- Models and migrations
 
 
 @changes_tables
 @pytest.mark.parametrize("home", ["default", "other"])
-def test_tables_are_made_where_a_router_keeps_them(settings, home):
-    """Migrated elsewhere, `migrate --database other` makes none, and no index or trigger."""
+def test_migrations_respect_database_router(settings, home):
+    """No table, index or trigger is created on a database that the router excludes."""
 
     class Router:
         def allow_migrate(self, db, app_label, **hints):
@@ -62,25 +62,25 @@ def test_tables_are_made_where_a_router_keeps_them(settings, home):
 
     settings.DATABASE_ROUTERS = [Router()]
     with scratch_database("other"):
-        made = set(connections["other"].introspection.table_names())
-        assert "django_migrations" in made
+        created_tables = set(connections["other"].introspection.table_names())
+        assert "django_migrations" in created_tables
         tables = {
             model._meta.db_table for model in apps.get_app_config(APP).get_models()
         }
-        assert tables & made == (tables if home == "other" else set())
+        assert tables & created_tables == (tables if home == "other" else set())
 
 
 @changes_tables
-def test_182_no_migration_is_missing():
-    """The models and the migrations say the same, on every Django and database."""
+def test_no_missing_migrations():
+    """The migrations match the models on every Django version and database."""
     call_command("makemigrations", APP, check_changes=True, dry_run=True, verbosity=0)
 
 
 @pytest.mark.slow
-@changes_tables  # that no transaction of this process keeps the other one out
+@changes_tables  # an open transaction would block the subprocess
 @pytest.mark.parametrize("auto", ["AutoField", "SmallAutoField", "BigAutoField"])
-def test_no_migration_is_missing_in_other_projects(tmp_path, auto):
-    """A project's DEFAULT_AUTO_FIELD does not reach into this app."""
+def test_no_missing_migrations_with_other_project_settings(tmp_path, auto):
+    """A project's DEFAULT_AUTO_FIELD doesn't affect this app."""
     if connections["default"].vendor != "sqlite":
         pytest.skip("no database has a say in it: see SQLite")
     settings = tmp_path / "project_of_other_keys.py"
@@ -89,7 +89,7 @@ def test_no_migration_is_missing_in_other_projects(tmp_path, auto):
         f"DEFAULT_AUTO_FIELD = 'django.db.models.{auto}'\n"
         "TIME_ZONE, USE_TZ, LANGUAGE_CODE = 'Asia/Tokyo', False, 'de'\n"
     )
-    printed = django(
+    printed = run_django_command(
         *["makemigrations", APP, "--check", "--dry-run"],
         DJANGO_SETTINGS_MODULE=settings.stem,
         PYTHONPATH=str(tmp_path),
@@ -97,33 +97,35 @@ def test_no_migration_is_missing_in_other_projects(tmp_path, auto):
     assert "No changes detected" in printed
 
 
-def test_checks_have_nothing_to_say():
-    """Cases 015 and 181: no models.W036 or W037, no mysql.W003, and nothing of our own."""
+def test_system_checks_report_no_issues():
+    """There is no models.W036, models.W037, mysql.W003 or message from this app's checks."""
     if os.environ.get("LEASEQUEUE_TEST_SQLITE") == "plain":
         pytest.skip("there it has something to say")
-    said = checks.run_checks(databases=["default"])
+    messages = checks.run_checks(databases=["default"])
     ours = {Job, Worker, *Job._meta.concrete_fields, *Worker._meta.concrete_fields}
     assert not [
-        message for message in said if message.obj in ours or message.id.startswith(APP)
+        message
+        for message in messages
+        if message.obj in ours or message.id.startswith(APP)
     ]
 
 
-# --- The tables
+# --- Schema
 
 
-def constraint(name, using="default"):
+def get_constraint(name, using="default"):
     with connections[using].cursor() as cursor:
-        found = connections[using].introspection.get_constraints(
+        constraints = connections[using].introspection.get_constraints(
             cursor, Job._meta.db_table
         )
-    return found[name]
+    return constraints[name]
 
 
-def test_015_the_database_itself_keeps_ids_unique():
-    """A real unique index, over both columns and all rows, in the database's own words."""
-    found = constraint("leasequeue_dedup")
-    assert found["unique"]
-    assert found["columns"] == ["queue", "dedup_id"]
+def test_dedup_id_has_unique_index():
+    """The database's catalog shows a non-partial unique index on (queue, dedup_id)."""
+    dedup_index = get_constraint("leasequeue_dedup")
+    assert dedup_index["unique"]
+    assert dedup_index["columns"] == ["queue", "dedup_id"]
     vendor = connections["default"].vendor
     if vendor == "postgresql":
         [(unique, valid, condition)] = query(
@@ -163,29 +165,29 @@ INDEXES = {
 
 @pytest.mark.parametrize("name", INDEXES)
 def test_partial_indexes(name):
-    """Partial where the database can, else led by the columns of the condition."""
+    """Without partial index support, the index starts with the condition's columns."""
     columns, where = INDEXES[name]
     partial = connections["default"].features.supports_partial_indexes
     expected = columns if partial else [*sorted(where), *columns]
-    assert constraint(name)["columns"] == expected
-    assert not constraint(name)["unique"]
+    assert get_constraint(name)["columns"] == expected
+    assert not get_constraint(name)["unique"]
 
 
-def test_conditions_are_worded_alike_in_every_django():
-    """SQLite uses a partial index only for a query that words the condition as it does."""
+def test_index_conditions_have_same_sql_in_all_django_versions():
+    """SQLite only uses a partial index if the query spells the condition the same way."""
     if connections["default"].vendor != "sqlite":
         pytest.skip("others compare meanings")
-    words = dict(
+    index_sql = dict(
         query("default", "SELECT name, sql FROM sqlite_master WHERE type = 'index'")
     )
-    assert words["leasequeue_claim"].endswith(
+    assert index_sql["leasequeue_claim"].endswith(
         """WHERE ("blocked" = 0 AND "status" = 'pending')"""
     )
     for name in ("leasequeue_lease", "leasequeue_token"):
-        assert words[name].endswith("""WHERE "status" = 'running'""")
+        assert index_sql[name].endswith("""WHERE "status" = 'running'""")
 
 
-def test_partial_index_as_a_migration_writes_it():
+def test_partial_index_deconstruct():
     [index] = [i for i in Job._meta.indexes if i.name == "leasequeue_claim"]
     path, args, kwargs = index.deconstruct()
     assert path == "django_leasequeue.db.PartialIndex"
@@ -194,21 +196,24 @@ def test_partial_index_as_a_migration_writes_it():
     assert again != PartialIndex(*args, **{**kwargs, "where": {"status": "running"}})
 
 
-def test_a_unique_constraint_leaves_out_rows_that_never_violate_it():
-    """Where the database can; where it can't there is one all the same."""
-    made = constraint("leasequeue_tick")
-    assert (made["columns"], made["unique"]) == (["schedule", "tick"], True)
+def test_tick_constraint_is_partial_where_supported():
+    """Databases without partial indexes get an ordinary unique constraint."""
+    tick_constraint = get_constraint("leasequeue_tick")
+    assert (tick_constraint["columns"], tick_constraint["unique"]) == (
+        ["schedule", "tick"],
+        True,
+    )
     if connections["default"].vendor == "postgresql":
         sql = "SELECT indexdef FROM pg_indexes WHERE indexname = 'leasequeue_tick'"
     elif connections["default"].vendor == "sqlite":
         sql = "SELECT sql FROM sqlite_master WHERE name = 'leasequeue_tick'"
     else:
         return
-    [(made_by,)] = query("default", sql)
-    assert "WHERE" in made_by
+    [(definition,)] = query("default", sql)
+    assert "WHERE" in definition
 
 
-def test_partial_unique_as_a_migration_writes_it():
+def test_partial_unique_deconstruct():
     [unique] = [c for c in Job._meta.constraints if c.name == "leasequeue_tick"]
     path, args, kwargs = unique.deconstruct()
     assert path == "django_leasequeue.db.PartialUnique"
@@ -217,8 +222,8 @@ def test_partial_unique_as_a_migration_writes_it():
     assert again != PartialUnique(*args, **{**kwargs, "where": {"tick__isnull": False}})
 
 
-def test_181_indexes_are_short_enough():
-    """Within 3072 bytes, the limit of InnoDB's own row format, at four bytes a character."""
+def test_indexes_fit_innodb_key_length_limit():
+    """InnoDB's default row format allows 3072 bytes per index, at 4 bytes per character."""
     if connections["default"].vendor != "mysql":
         pytest.skip("only MySQL and MariaDB have such a limit")
     rows = query(
@@ -240,16 +245,18 @@ def test_181_indexes_are_short_enough():
     assert formats == (("Dynamic", "InnoDB"),)
 
 
-def test_no_foreign_key_points_at_a_job():
-    """On InnoDB the insert of such a row would lock the job's, and hold up its renewal."""
+def test_no_foreign_key_references_job_table():
+    """On InnoDB, inserting a referencing row would lock the job and delay lease renewal."""
     for table in connections["default"].introspection.table_names():
         with connections["default"].cursor() as cursor:
-            found = connections["default"].introspection.get_constraints(cursor, table)
-        for name, facts in found.items():
+            constraints = connections["default"].introspection.get_constraints(
+                cursor, table
+            )
+        for name, facts in constraints.items():
             assert (facts["foreign_key"] or ("",))[0] != Job._meta.db_table, name
 
 
-# --- Forward, back and forward
+# --- Applying and reversing migrations
 
 STATES = {
     "pending": {},
@@ -281,7 +288,7 @@ STATES = {
 }
 
 
-def migrations():
+def migration_names():
     """Return the names of this app's migrations, in order."""
     loader = MigrationExecutor(connections["default"]).loader
     leaf = loader.graph.leaf_nodes(APP)
@@ -292,8 +299,8 @@ def migrations():
 ROWS = 10_000 if DEPTH > 1 else 500
 
 
-def fill(using, name):
-    """Make ROWS rows in all states, by the models as they were at a migration."""
+def create_jobs_in_all_states(using, name):
+    """Create about ROWS jobs in all states, using the model as of the given migration."""
     state = MigrationExecutor(connections[using]).loader.project_state((APP, name))
     old = state.apps.get_model(APP, "Job")
     count = ROWS // len(STATES) + 1
@@ -304,8 +311,8 @@ def fill(using, name):
         multiply(job, count - 1, using=using)
 
 
-def content(using):
-    """Return the columns that every version has, of every row."""
+def read_job_rows(using):
+    """Return all job rows, limited to columns that exist in every schema version."""
     return query(
         using,
         "SELECT id, queue, task, args, status, dedup_id, run_at, processing_until, result, "
@@ -318,24 +325,24 @@ def migrate(using, name):
 
 
 @changes_tables
-def test_182_and_187_each_step_with_rows():
-    """Cases 182 and 187: forward, back and forward, with rows in all states."""
-    first, *others = migrations()
+def test_each_migration_preserves_rows():
+    """Each migration is applied, reversed and reapplied with jobs in all states."""
+    first, *others = migration_names()
     with scratch_database(migrated=False) as using:
         migrate(using, first)
-        fill(using, first)
-        before = content(using)
+        create_jobs_in_all_states(using, first)
+        before = read_job_rows(using)
         assert len(before) >= ROWS
         last = first
         for name in others:
             for target in (name, last, name):
                 migrate(using, target)
-                assert content(using) == before
+                assert read_job_rows(using) == before
             last = name
-        # All the way back, rows or not; and the tables that come next work.
+        # All migrations can be reversed while rows exist, and the recreated tables work.
         migrate(using, "zero")
-        left = connections[using].introspection.table_names()
-        assert not [table for table in left if table.startswith(APP)]
+        remaining_tables = connections[using].introspection.table_names()
+        assert not [table for table in remaining_tables if table.startswith(APP)]
         migrate(using, last)
         rows = Job.objects.using(using)
         job, _ = rows.dispatch(add, (1, 2), dedup="a")
@@ -346,11 +353,11 @@ def test_182_and_187_each_step_with_rows():
 
 @pytest.mark.slow
 @changes_tables
-def test_184_migrate_where_the_router_leads():
-    """A project with an empty default database: the tables come to be on the other one."""
+def test_migrate_routed_database_without_default():
+    """With an empty default database, the tables are created on the routed database."""
     with scratch_database(migrated=False) as using:
         for _ in range(2):
-            django(
+            run_django_command(
                 *["migrate", APP, "--database", using],
                 DJANGO_SETTINGS_MODULE="tests.support.settings.no_default",
                 LEASEQUEUE_TEST_ROUTED="1",
@@ -359,18 +366,20 @@ def test_184_migrate_where_the_router_leads():
         Job.objects.using(using).dispatch(add, (1, 2))
 
 
-# --- Code that is newer than the tables
+# --- Unapplied migrations
 
-DAMAGES = {
+SCHEMA_BREAKING_SQL = {
     "no tables": ["DROP TABLE leasequeue_job"],
     "no column": ["ALTER TABLE leasequeue_job DROP COLUMN args"],
 }
 
 
 @changes_tables
-@pytest.mark.parametrize("damage", DAMAGES.values(), ids=DAMAGES)
-def test_188_dispatch_says_what_to_migrate(damage):
-    """The database's own error comes with what is to be done about it."""
+@pytest.mark.parametrize(
+    "damage", SCHEMA_BREAKING_SQL.values(), ids=SCHEMA_BREAKING_SQL
+)
+def test_dispatch_error_suggests_migrate(damage):
+    """The database error carries a note with the migrate command to run."""
     with scratch_database() as using:
         for statement in damage:
             with connections[using].cursor() as cursor:
@@ -388,8 +397,8 @@ def test_188_dispatch_says_what_to_migrate(damage):
 
 
 @changes_tables
-def test_188_a_command_says_once_what_to_migrate():
-    """It is told by the verb and by the command around it."""
+def test_command_error_suggests_migrate_only_once():
+    """The hint appears once, although both the manager method and the command add it."""
     with scratch_database() as using:
         with connections[using].cursor() as cursor:
             cursor.execute("DROP TABLE leasequeue_job")
@@ -398,7 +407,7 @@ def test_188_a_command_says_once_what_to_migrate():
     assert str(info.value).count("are missing or don't match this version") == 1
 
 
-def test_other_errors_say_nothing_of_migrations():
+def test_unrelated_error_does_not_suggest_migrate():
     with (
         failing(connection_lost(), match="INSERT"),
         pytest.raises(DatabaseError) as info,

@@ -1,4 +1,4 @@
-"""The tables: what a row starts as, which rows are impossible, and which texts are equal."""
+"""Tests for the models' default values, constraints and string comparison."""
 
 import json
 import runpy
@@ -28,7 +28,7 @@ def now():
     return DatabaseNow()
 
 
-def test_an_import_without_the_app_says_what_to_install():
+def test_import_without_installed_app_gives_hint():
     with (
         mock.patch.object(apps, "app_configs", {}),
         pytest.raises(RuntimeError, match='Add "django_leasequeue" to INSTALLED_APPS'),
@@ -36,7 +36,7 @@ def test_an_import_without_the_app_says_what_to_install():
         runpy.run_path(models.__file__)
 
 
-def test_a_dispatch_without_the_app_says_what_to_install():
+def test_dispatch_without_installed_app_gives_hint():
     with (
         mock.patch.object(apps, "app_configs", {}),
         pytest.raises(LookupError, match='Add "django_leasequeue" to INSTALLED_APPS'),
@@ -44,11 +44,11 @@ def test_a_dispatch_without_the_app_says_what_to_install():
         add.dispatch(1, 2)
 
 
-# --- What a row starts as
+# --- Default values
 
 
-def test_job_starts_as():
-    """Every column of a job of which only the needful is said."""
+def test_job_defaults():
+    """Check every column of a job that is created with only the required fields."""
     job = Job.objects.create(task="t", run_at=now(), created_at=now())
     values = row(job)
     created_at = values.pop("created_at")
@@ -119,7 +119,7 @@ def test_defaults_are_not_shared():
     assert (second.args, second.kwargs, second.meta, second.errors) == ([], {}, {}, [])
 
 
-def test_worker_starts_as():
+def test_worker_defaults():
     worker = Worker.objects.create(
         name="host:1:ab", host="host", pid=1, started_at=now(), last_seen_at=now()
     )
@@ -138,14 +138,14 @@ def test_worker_starts_as():
     }
 
 
-def test_ids_are_big():
-    """A queue passes two billion jobs one day, whatever the project's DEFAULT_AUTO_FIELD."""
+def test_job_id_is_64_bit():
+    """Job ids can exceed two billion, regardless of the project's DEFAULT_AUTO_FIELD."""
     job = JobFactory(id=2**53)
     assert JobFactory().pk > 2**53 or connections["default"].vendor == "postgresql"
     assert Job.objects.get(pk=2**53) == job
 
 
-def test_words_for_a_row():
+def test_str_and_is_final():
     job = JobFactory(task="shop.tasks.send")
     assert str(job) == f"shop.tasks.send ({job.pk})"
     assert str(Worker(name="host:1:ab")) == "host:1:ab"
@@ -154,49 +154,52 @@ def test_words_for_a_row():
     ]
 
 
-def test_newest_first():
+def test_default_ordering_is_newest_first():
     jobs = JobFactory.create_batch(3)
     assert list(Job.objects.all()) == jobs[::-1]
 
 
-# --- Which rows are impossible
+# --- Constraints
 
 TOKEN = uuid.uuid4()
 LEASE = {"processing_token": TOKEN, "processing_until": now()}
-END = {"finished_at": now()}
-IMPOSSIBLE = [
+FINISHED = {"finished_at": now()}
+INVALID_ROWS = [
     ("pending", {"processing_token": TOKEN}),
     ("pending", {"processing_until": now()}),
     ("pending", LEASE),
-    ("pending", END),
+    ("pending", FINISHED),
     ("running", {}),
     ("running", {"processing_token": TOKEN}),
     ("running", {"processing_until": now()}),
-    ("running", {**LEASE, **END}),
+    ("running", {**LEASE, **FINISHED}),
     *((status.value, {}) for status in sorted(FINAL)),
-    *((status.value, {**END, **LEASE}) for status in sorted(FINAL)),
-    *((status.value, {**END, "processing_token": TOKEN}) for status in sorted(FINAL)),
+    *((status.value, {**FINISHED, **LEASE}) for status in sorted(FINAL)),
+    *(
+        (status.value, {**FINISHED, "processing_token": TOKEN})
+        for status in sorted(FINAL)
+    ),
     ("waiting", {}),
     ("waiting", LEASE),
-    ("waiting", END),
-    ("waiting", {**LEASE, **END}),
+    ("waiting", FINISHED),
+    ("waiting", {**LEASE, **FINISHED}),
     ("", {}),
     ("Pending", {}),
     ("pending ", {}),
-    ("SUCCEEDED", END),
+    ("SUCCEEDED", FINISHED),
 ]
-POSSIBLE = [
+VALID_ROWS = [
     ("pending", {}),
     ("running", LEASE),
-    *((status.value, END) for status in sorted(FINAL)),
+    *((status.value, FINISHED) for status in sorted(FINAL)),
 ]
 
 
-@pytest.mark.parametrize("status, columns", IMPOSSIBLE)
-def test_impossible_rows(status, columns):
-    """A job runs if and only if it has a lease, and has ended if and only if it says when.
+@pytest.mark.parametrize("status, columns", INVALID_ROWS)
+def test_constraint_rejects_inconsistent_rows(status, columns):
+    """Only running jobs have a lease and only finished jobs have finished_at, and both must.
 
-    By an insert, and by an update of a row that was possible.
+    The constraint is tested with an INSERT and with an UPDATE of a valid row.
     """
     with pytest.raises(IntegrityError), transaction.atomic():
         JobFactory(status=status, **columns)
@@ -207,8 +210,8 @@ def test_impossible_rows(status, columns):
     assert row(job) == before
 
 
-@pytest.mark.parametrize("status, columns", POSSIBLE)
-def test_possible_rows(status, columns):
+@pytest.mark.parametrize("status, columns", VALID_ROWS)
+def test_constraint_accepts_consistent_rows(status, columns):
     job = JobFactory(status=status, **columns)
     assert row(job)["status"] == status
 
@@ -227,7 +230,7 @@ def test_possible_rows(status, columns):
         "status",
     ],
 )
-def test_columns_that_are_never_null(column):
+def test_required_columns_reject_null(column):
     job = JobFactory()
     with pytest.raises(IntegrityError), transaction.atomic():
         Job.objects.filter(pk=job.pk).update(**{column: None})
@@ -237,15 +240,15 @@ def test_columns_that_are_never_null(column):
     "column",
     [f.name for f in Job._meta.concrete_fields if isinstance(f, PositiveIntegerField)],
 )
-def test_counts_are_never_negative(column):
-    mine = Job.objects.filter(pk=JobFactory().pk)
+def test_counters_reject_negative_values(column):
+    queryset = Job.objects.filter(pk=JobFactory().pk)
     with pytest.raises((IntegrityError, DataError)), transaction.atomic():
-        mine.update(**{column: -1})
-    assert mine.update(**{column: 0}) == 1
+        queryset.update(**{column: -1})
+    assert queryset.update(**{column: 0}) == 1
 
 
-def test_one_job_an_id():
-    """In one queue; jobs without an id are as many as may be."""
+def test_dedup_id_is_unique_per_queue():
+    """Any number of jobs may have no dedup id."""
     JobFactory(queue="a", dedup_id="x")
     JobFactory(queue="b", dedup_id="x")
     JobFactory.create_batch(2, queue="a", dedup_id=None)
@@ -253,17 +256,17 @@ def test_one_job_an_id():
         JobFactory(queue="a", dedup_id="x", succeeded=True)
 
 
-def test_one_job_a_tick():
+def test_tick_is_unique_per_schedule():
     JobFactory(schedule="nightly", tick=JobFactory().run_at)
     JobFactory.create_batch(2, schedule="nightly", tick=None)
     with pytest.raises(IntegrityError), transaction.atomic():
         JobFactory(schedule="nightly", tick=Job.objects.earliest("id").run_at)
 
 
-# --- Which texts are equal
+# --- String comparison
 
-# Some are the same to one database's usual collation or another's.
-DISTINCT = [
+# Some of these strings compare equal under one database's default collation or another's.
+SIMILAR_STRINGS = [
     "a",
     "A",
     "a ",
@@ -310,7 +313,7 @@ if settings.DATABASE in ("mariadb", "mysql"):
 
 @pytest.fixture(scope="module", params=CHARSETS, ids=str)
 def charset(request, django_db_setup, django_db_blocker):
-    """Make `other` a database of another default charset; yields the charset's name."""
+    """Give the `other` database a different default charset, and yield the charset's name."""
     if request.param is None:
         yield
         return
@@ -320,58 +323,58 @@ def charset(request, django_db_setup, django_db_blocker):
 
 @pytest.fixture
 def using(charset):
-    """An alias whose tables stand in a database of this charset."""
+    """Return the alias of the database that has the charset under test."""
     return "other" if charset else "default"
 
 
 @pytest.mark.parametrize(
     "column", ["queue", "task", "dedup_id", "group", "concurrency_key"]
 )
-def test_texts_are_equal_if_every_character_is(using, column):
-    """Each finds itself alone, and they are as many as they look."""
-    jobs = {text: JobFactory(using=using, **{column: text}) for text in DISTINCT}
+def test_string_columns_compare_exactly(using, column):
+    """Each string matches only itself, and SIMILAR_STRINGS merges none of them."""
+    jobs = {text: JobFactory(using=using, **{column: text}) for text in SIMILAR_STRINGS}
     rows = Job.objects.using(using)
     for text, job in jobs.items():
         assert list(rows.filter(**{column: text})) == [job], text
         assert row(job, using)[column] == text
-    assert rows.values(column).distinct().count() == len(DISTINCT)
-    assert set(rows.filter(**{f"{column}__in": DISTINCT[:9]})) == {
-        jobs[text] for text in DISTINCT[:9]
+    assert rows.values(column).distinct().count() == len(SIMILAR_STRINGS)
+    assert set(rows.filter(**{f"{column}__in": SIMILAR_STRINGS[:9]})) == {
+        jobs[text] for text in SIMILAR_STRINGS[:9]
     }
 
 
 @pytest.mark.parametrize("varied", ["queue", "dedup_id"])
-def test_unique_by_every_character(using, varied):
-    """Ids and queues that differ in anything stand side by side, and no two that don't."""
+def test_unique_constraint_compares_exactly(using, varied):
+    """Queues or dedup ids that differ in any character can coexist, but equal ones can't."""
     same = {"queue": "q", "dedup_id": "x"}
-    for text in DISTINCT:
+    for text in SIMILAR_STRINGS:
         JobFactory(using=using, **{**same, varied: text})
-    for text in DISTINCT:
+    for text in SIMILAR_STRINGS:
         with pytest.raises(IntegrityError), transaction.atomic(using=using):
             JobFactory(using=using, **{**same, varied: text})
 
 
 def test_dispatch_compares_exactly(using):
-    """From end to end: each of these is added, and skipped when it comes again."""
+    """Each dedup id is added by its first dispatch and skipped by its second."""
     for expected in ("added", "skipped"):
-        for text in DISTINCT:
+        for text in SIMILAR_STRINGS:
             done = Job.objects.using(using).dispatch(add, (1, 2), dedup=text)
             assert done.outcome == expected, text
 
 
-def test_queues_are_taken_exactly(using):
-    """A worker of one queue takes nothing of one that is only like it."""
-    for text in DISTINCT:
+def test_claim_matches_queue_name_exactly(using):
+    """A worker doesn't claim jobs from a queue with a similar name."""
+    for text in SIMILAR_STRINGS:
         JobFactory(using=using, queue=text)
-    for text in DISTINCT:
+    for text in SIMILAR_STRINGS:
         claim = Job.objects.using(using).claim(
             QueueSelection((text,)), 100, uuid.uuid4(), "w"
         )
         assert [job.queue for job in claim.jobs] == [text]
 
 
-def test_longest_texts(using):
-    """510 and 100 characters of four bytes fit, and the last of them counts."""
+def test_max_length_strings_fit(using):
+    """Columns hold their max_length in 4-byte characters, and compare the last one too."""
     face, other = "\N{GRINNING FACE}", "\N{GRINNING CAT FACE WITH SMILING EYES}"
     texts = {
         "queue": face * 99,
@@ -395,8 +398,8 @@ def test_longest_texts(using):
         )
 
 
-def test_longer_texts(using):
-    """Nothing is cut short, which could make two ids one."""
+def test_too_long_dedup_id_is_rejected(using):
+    """Truncating instead could make two different dedup ids equal."""
     job = JobFactory(using=using)
     if connections[using].vendor == "sqlite":
         pytest.skip("SQLite keeps texts of any length")
@@ -404,27 +407,32 @@ def test_longer_texts(using):
         Job.objects.using(using).filter(pk=job.pk).update(dedup_id="x" * 511)
 
 
-# --- Payloads on databases that lack characters
+# --- Payloads on databases with a limited charset
 
-SPEECH = "á a\u0301 \N{GRINNING FACE} \U0010fffe \\u00e1 \\ ' \" % \u2028 ẞ"
+UNICODE_TEXT = "á a\u0301 \N{GRINNING FACE} \U0010fffe \\u00e1 \\ ' \" % \u2028 ẞ"
 
 
-def test_118_payload_is_never_changed(using):
-    """Whatever charset the database was made with, what goes in comes out."""
-    payload = {"text": SPEECH, SPEECH: [SPEECH]}
+def test_payload_round_trips_in_any_charset(using):
+    """Values are read back unchanged, whatever the database's default charset."""
+    payload = {"text": UNICODE_TEXT, UNICODE_TEXT: [UNICODE_TEXT]}
     rows = Job.objects.using(using)
-    job, _ = rows.dispatch(add, (payload, 2), queue=SPEECH, group=SPEECH, meta=payload)
+    job, _ = rows.dispatch(
+        add, (payload, 2), queue=UNICODE_TEXT, group=UNICODE_TEXT, meta=payload
+    )
     assert job.args == [payload, 2]
     [held] = rows.claim(QueueSelection(), 1, uuid.uuid4(), "w").jobs
     assert json.loads(held.args) == [payload, 2]
     stored = row(job, using)
     assert stored["meta"] == payload
     assert (stored["args"], stored["kwargs"]) == ([payload, 2], {})
-    assert (stored["queue"], stored["group"]) == (SPEECH, SPEECH)
+    assert (stored["queue"], stored["group"]) == (UNICODE_TEXT, UNICODE_TEXT)
     Job.objects.using(using).update(
-        result=payload, errors=[payload], progress=SPEECH, worker_ids=F("worker_ids")
+        result=payload,
+        errors=[payload],
+        progress=UNICODE_TEXT,
+        worker_ids=F("worker_ids"),
     )
     stored = row(job, using)
     assert stored["result"] == payload
     assert stored["errors"] == [payload]
-    assert stored["progress"] == SPEECH
+    assert stored["progress"] == UNICODE_TEXT

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.django_db
 
 @pytest.fixture
 def heartbeat():
-    """A supervisor whose child "old" stalled and was replaced before the first beat."""
+    """Return a Heartbeat whose child "old" stalled and was replaced before the first beat."""
     made = Heartbeat(options(queues="mail"))
     made.enter("old", 1, [])
     made.set_stalled("old", True)
@@ -26,55 +26,57 @@ def heartbeat():
     return made
 
 
-def kinds(**limits):
-    found = health("default", Limits(**limits))
-    return [one.kind for one in found.problems], [one.kind for one in found.warnings]
+def problem_and_warning_kinds(**limits):
+    report = health("default", Limits(**limits))
+    return [item.kind for item in report.problems], [
+        item.kind for item in report.warnings
+    ]
 
 
-def age_stall(seconds):
+def set_stall_age(seconds):
     past = DatabaseNow(-seconds)
     Worker.objects.filter(name="old").update(stalled_at=past, last_seen_at=past)
 
 
 def test_stalled_worker_is_neither_live_nor_silent(heartbeat):
     for seconds in (0, 3600):
-        age_stall(seconds)
-        assert [one.name for one in Worker.objects.stalled()] == ["old"]
-        assert [one.name for one in Worker.objects.live()] == ["new"]
+        set_stall_age(seconds)
+        assert [worker.name for worker in Worker.objects.stalled()] == ["old"]
+        assert [worker.name for worker in Worker.objects.live()] == ["new"]
         assert not Worker.objects.silent().exists()
-        assert [one.state for one in workers("default")] == ["live", "stalled"]
+        assert [worker.state for worker in workers("default")] == ["live", "stalled"]
 
 
-def test_row_outlasts_the_supervisor_even_without_a_beat(heartbeat):
+def test_stalled_row_is_kept_after_supervisor_exits_without_beat(heartbeat):
     heartbeat.enter("last", 3, [])
     heartbeat.set_stalled("last", True)
     heartbeat.close()
-    assert [one.name for one in Worker.objects.all()] == ["last", "old"]
+    assert [worker.name for worker in Worker.objects.all()] == ["last", "old"]
     assert Worker.objects.stalled().count() == 2
 
 
-def test_health_fails_for_ten_minutes(heartbeat):
-    age_stall(400)
-    assert kinds(max_silent=0) == (["stalled"], [])
-    age_stall(601)
-    assert kinds(max_silent=0) == ([], [])
+def test_stall_fails_health_check_for_ten_minutes(heartbeat):
+    set_stall_age(400)
+    assert problem_and_warning_kinds(max_silent=0) == (["stalled"], [])
+    set_stall_age(601)
+    assert problem_and_warning_kinds(max_silent=0) == ([], [])
 
 
-def test_only_workers_of_the_chosen_queues_count(heartbeat):
-    assert kinds(queues=("mail",)) == (["stalled"], [])
-    assert kinds(queues=("video",)) == ([], [])
+def test_stall_is_only_reported_for_selected_queues(heartbeat):
+    assert problem_and_warning_kinds(queues=("mail",)) == (["stalled"], [])
+    assert problem_and_warning_kinds(queues=("video",)) == ([], [])
 
 
 def test_liveness_probe_fails_only_without_a_live_worker(heartbeat):
     host = Worker.objects.first().host
-    assert kinds(host=host) == ([], ["stalled"])
+    assert problem_and_warning_kinds(host=host) == ([], ["stalled"])
     heartbeat.set_stalled("new", True)
     heartbeat.beat()
-    assert kinds(host=host)[0] == ["host"]
+    assert problem_and_warning_kinds(host=host)[0] == ["host"]
 
 
 @pytest.mark.django_db(transaction=True)
-def test_commands_and_metrics_report_it(heartbeat):
+def test_commands_and_metrics_report_stall(heartbeat):
     output = StringIO()
     with pytest.raises(CommandError, match="1 problem found"):
         call_command("checkjobs", stdout=output)
@@ -86,7 +88,7 @@ def test_commands_and_metrics_report_it(heartbeat):
         assert f"leasequeue_{name}_workers {value}.0" in metrics
 
 
-def test_admin_reports_it(heartbeat, admin_client):
+def test_admin_reports_stall(heartbeat, admin_client):
     old = Worker.objects.get(name="old")
     listed = admin_client.get("/admin/leasequeue/worker/?state=stalled")
     assert list(listed.context["cl"].result_list) == [old]

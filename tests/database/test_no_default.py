@@ -1,4 +1,4 @@
-"""A project whose default database is empty: nothing of the package asks for it."""
+"""The package never uses the default database in a project that leaves it empty."""
 
 import subprocess
 import sys
@@ -23,9 +23,9 @@ def environment(routed):
 
 
 @routed
-def test_verbs(routed):
-    """Each verb works, by the alias or by a router."""
-    done = subprocess.run(
+def test_job_operations_without_default_database(routed):
+    """Every operation works, with an explicit alias or with a router."""
+    process = subprocess.run(
         [
             sys.executable,
             "-W",
@@ -39,13 +39,13 @@ def test_verbs(routed):
         env=environment(routed),
         timeout=2 * DEADLINE,
     )
-    assert done.stdout == "done\n", done.stderr
+    assert process.stdout == "done\n", process.stderr
 
 
 @pytest.mark.slow
 @routed
-def test_worker(routed, worker_process):
-    """So does the worker, which is told the alias unless a router says it."""
+def test_worker_without_default_database(routed, worker_process):
+    """The worker runs jobs, with the --database option or with a router."""
     Job.objects.using("other").dispatch_many([add.spec(1, 2), add.spec(3, 4)])
     options = [] if routed == "1" else ["--database", "other"]
     worker = worker_process("--drain", *options, env=environment(routed))

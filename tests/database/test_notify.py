@@ -1,4 +1,4 @@
-"""db.notify and worker.listener: who is told of a job, when, and at what price."""
+"""Tests for waking idle workers with PostgreSQL's LISTEN/NOTIFY."""
 
 import contextlib
 from datetime import timedelta
@@ -23,33 +23,34 @@ from tests.support.notify_listeners import holders
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)
-# No test waits so long: a sleep that ends has been ended.
-FOR_EVER = 10 * DEADLINE
+# Longer than any test's timeout, so a sleep of this length only returns if it is interrupted.
+FOREVER_SECONDS = 10 * DEADLINE
 
 
 @pytest.fixture(autouse=True)
-def told():
+def require_postgresql():
     if connection.vendor != "postgresql":
         pytest.skip("no other database tells")
 
 
 @pytest.fixture
-def line():
-    """A session that listens; waiting is up to the test."""
-    with open_line() as one:
-        yield one
+def listening_session():
+    """Yield a listening database session. The test calls wait() on it when needed."""
+    with open_listening_session() as session:
+        yield session
 
 
 @contextlib.contextmanager
-def open_line(idle_seconds=600):
+def open_listening_session(idle_seconds=600):
     with new_connection() as own, mock.patch.object(notify, "connections") as all_:
         all_.__getitem__.return_value = own
         yield db.Listener("default", Job._meta.db_table, idle_seconds)
 
 
-def heard(line):
-    """Return how often the line was told of what is committed by now."""
-    # Notifications come in the order of commits, before the answer to a later statement.
+def count_notifications(line):
+    """Return the number of new notifications from the transactions committed so far."""
+    # Run a query first: notifications arrive in commit order, before the result of any
+    # later statement.
     line.check()
     return line.hear()
 
@@ -57,55 +58,55 @@ def heard(line):
 # --- The triggers
 
 
-def test_a_dispatch_tells_only_waiting_workers(line):
+def test_dispatch_only_notifies_waiting_workers(listening_session):
     add.dispatch(1, 2)
-    assert heard(line) == 0
-    line.wait()
+    assert count_notifications(listening_session) == 0
+    listening_session.wait()
     add.dispatch(1, 2)
-    assert heard(line) == 1
-    line.rest()
+    assert count_notifications(listening_session) == 1
+    listening_session.rest()
     add.dispatch(1, 2)
-    assert heard(line) == 0
+    assert count_notifications(listening_session) == 0
 
 
-def test_many_jobs_tell_once(line):
-    line.wait()
+def test_dispatch_many_notifies_once(listening_session):
+    listening_session.wait()
     Job.objects.dispatch_many([add.spec(1, n) for n in range(50)])
-    assert heard(line) == 1
+    assert count_notifications(listening_session) == 1
 
 
-def test_in_a_transaction_it_tells_at_the_commit(line):
-    line.wait()
+def test_notification_is_sent_on_commit(listening_session):
+    listening_session.wait()
     with transaction.atomic():
         add.dispatch(1, 2)
-        assert heard(line) == 0
-    assert heard(line) == 1
+        assert count_notifications(listening_session) == 0
+    assert count_notifications(listening_session) == 1
 
 
-def test_a_rollback_tells_no_worker(line):
-    line.wait()
+def test_rollback_sends_no_notification(listening_session):
+    listening_session.wait()
     with contextlib.suppress(ZeroDivisionError), transaction.atomic():
         add.dispatch(1, 2)
         1 / 0  # noqa: B018
-    assert heard(line) == 0
+    assert count_notifications(listening_session) == 0
 
 
-def test_a_repeatable_read_sees_who_waits_now(line):
-    """Unlike a table, in which its snapshot would show no listener."""
+def test_repeatable_read_dispatch_sees_new_listener(listening_session):
+    """If listeners were stored in a table, the transaction's snapshot would hide this one."""
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         cursor.execute("SELECT 1 FROM leasequeue_job")
-        line.wait()
+        listening_session.wait()
         add.dispatch(1, 2)
-    assert heard(line) == 1
+    assert count_notifications(listening_session) == 1
 
 
-def settled(outcome):
+def claim_and_settle(outcome):
     [job] = claim()
     Job.objects.settle([(job, outcome)])
 
 
-def released():
+def claim_and_release():
     [job] = claim()
     Job.objects.release(job.token)
 
@@ -114,9 +115,9 @@ def released():
     ("change", "times"),
     [
         (lambda: claim(), 0),
-        (lambda: settled(Succeeded(None)), 0),
-        (lambda: settled(RetryLater(timedelta(0), {})), 1),
-        (released, 1),
+        (lambda: claim_and_settle(Succeeded(None)), 0),
+        (lambda: claim_and_settle(RetryLater(timedelta(0), {})), 1),
+        (claim_and_release, 1),
         (lambda: Job.objects.update(run_at=DatabaseNow(-60)), 1),
         (lambda: Job.objects.update(run_at=DatabaseNow(60)), 0),
         (lambda: Job.objects.update(priority=3), 0),
@@ -129,15 +130,15 @@ def released():
         *["unblocked", "other priority", "other queue"],
     ],
 )
-def test_updates_tell_only_of_jobs_that_become_due(line, change, times):
+def test_update_only_notifies_when_job_becomes_due(listening_session, change, times):
     add.using(max_attempts=3).dispatch(1, 2)
-    line.wait()
+    listening_session.wait()
     change()
-    assert heard(line) == times
+    assert count_notifications(listening_session) == times
 
 
-def test_two_tables_of_one_database_are_told_apart(line):
-    line.wait()
+def test_job_table_in_other_schema_does_not_notify(listening_session):
+    listening_session.wait()
     with connection.cursor() as cursor:
         cursor.execute("CREATE SCHEMA neighbour")
         try:
@@ -151,15 +152,15 @@ def test_two_tables_of_one_database_are_told_apart(line):
             job = Job(id=1, queue="q", task="t")
             job.run_at = job.created_at = DatabaseNow()
             job.save(force_insert=True)
-            assert heard(line) == 0
+            assert count_notifications(listening_session) == 0
         finally:
             cursor.execute("SET search_path = public")
             cursor.execute("DROP SCHEMA neighbour CASCADE")
 
 
-def test_renaming_the_schema_breaks_nothing(line):
-    """Nothing in the function is found by a name that a project may change."""
-    line.wait()
+def test_trigger_works_after_schema_rename(listening_session):
+    """The trigger function doesn't refer to any name that a project might change."""
+    listening_session.wait()
     with connection.cursor() as cursor:
         cursor.execute("ALTER SCHEMA public RENAME TO renamed")
         try:
@@ -168,10 +169,10 @@ def test_renaming_the_schema_breaks_nothing(line):
         finally:
             cursor.execute("ALTER SCHEMA renamed RENAME TO public")
             cursor.execute("SET search_path = public")
-    assert heard(line) == 1
+    assert count_notifications(listening_session) == 1
 
 
-def triggers():
+def trigger_names():
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT tgname FROM pg_trigger WHERE NOT tgisinternal"
@@ -180,18 +181,18 @@ def triggers():
         return {name for (name,) in cursor.fetchall()}
 
 
-def run(operation, how):
+def run_operation(operation, method_name):
     from django.db.migrations.executor import MigrationExecutor
 
     state = MigrationExecutor(connection).loader.project_state()
     with connection.schema_editor() as editor:
-        getattr(operation, how)("leasequeue", editor, state, state)
+        getattr(operation, method_name)("leasequeue", editor, state, state)
 
 
-def test_the_operations_undo_each_other_and_may_run_twice():
+def test_trigger_operations_are_reversible_and_idempotent():
     both = {"leasequeue_inserted", "leasequeue_made_due"}
-    assert triggers() == both
-    for operation, how, left in [
+    assert trigger_names() == both
+    for operation, method_name, expected in [
         (NotifyWorkers(), "database_backwards", set()),
         (NotifyWorkers(), "database_backwards", set()),
         (ForgetWorkers(), "database_backwards", both),
@@ -199,12 +200,12 @@ def test_the_operations_undo_each_other_and_may_run_twice():
         (ForgetWorkers(), "database_forwards", set()),
         (NotifyWorkers(), "database_forwards", both),
     ]:
-        run(operation, how)
-        assert triggers() == left
+        run_operation(operation, method_name)
+        assert trigger_names() == expected
 
 
 @pytest.mark.parametrize("operation", [NotifyWorkers(), ForgetWorkers()])
-def test_a_squashed_migration_can_name_them(operation):
+def test_trigger_operations_can_be_serialized(operation):
     text, imports = MigrationWriter.serialize(operation)
     name = type(operation).__name__
     assert "".join(text.split()) == f"django_leasequeue.operations.{name}()"
@@ -212,69 +213,69 @@ def test_a_squashed_migration_can_name_them(operation):
     assert operation.describe() and operation.migration_name_fragment
 
 
-# --- Who waits, and how long
+# --- Listening sessions
 
 
-def test_a_session_that_gives_no_sign_of_life_is_ended():
-    """Such as that of a worker that is frozen, or whose machine is gone."""
-    with open_line(idle_seconds=1) as frozen:
+def test_idle_listening_session_is_terminated():
+    """The server ends the session of a worker that is frozen or whose machine is gone."""
+    with open_listening_session(idle_seconds=1) as frozen:
         frozen.wait()
         eventually(lambda: not holders())
         with pytest.raises(OperationalError):
             frozen.check()
 
 
-def test_a_pooler_is_noticed_before_anything_is_set(line):
+def test_connection_pooler_is_detected_on_connect(listening_session):
     with (
         mock.patch("psycopg.ConnectionInfo.backend_pid", 1),
         pytest.raises(db.SharedSession),
-        open_line(),
+        open_listening_session(),
     ):
         pass
 
 
 @pytest.fixture
 def listener():
-    """A Listener, and its Wakeup as `listener.wakeup`."""
+    """Yield a Listener, with its Wakeup attached as `listener.wakeup`."""
     wakeup = Wakeup()
-    one = Listener("default", wakeup)
-    one.wakeup = wakeup
-    yield one
-    one.close()
-    assert not one._thread.is_alive()
+    instance = Listener("default", wakeup)
+    instance.wakeup = wakeup
+    yield instance
+    instance.close()
+    assert not instance._thread.is_alive()
 
 
-def sleep_until_told_that_it_waits(listener):
-    """Sleep as the loop does, through all looks that follow; only a job ends the next."""
+def sleep_until_waiting(listener):
+    """Call sleep() as the worker does, until only a notification can end the next sleep."""
     while listener._state is not State.WAITING or listener._looks:
-        listener.sleep(FOR_EVER)
+        listener.sleep(FOREVER_SECONDS)
     while listener.wakeup.sleep(0):
         pass
 
 
-def test_a_dispatch_ends_the_sleep(listener):
-    sleep_until_told_that_it_waits(listener)
+def test_dispatch_wakes_listener(listener):
+    sleep_until_waiting(listener)
     for _ in range(3):
         with in_thread(lambda: add.dispatch(1, 2)):
-            listener.sleep(FOR_EVER)
+            listener.sleep(FOREVER_SECONDS)
     assert Job.objects.count() == 3
 
 
-def test_what_came_since_the_look_ends_the_next_sleep_at_once(listener):
-    sleep_until_told_that_it_waits(listener)
+def test_notification_since_last_poll_ends_next_sleep_immediately(listener):
+    sleep_until_waiting(listener)
     add.dispatch(1, 2)
     eventually(lambda: listener._unheeded)
-    listener.sleep(FOR_EVER)
+    listener.sleep(FOREVER_SECONDS)
     assert listener._unheeded == 0
 
 
-def test_a_dispatch_that_saw_no_worker_wait_is_looked_for_again(listener):
-    """The lost wake-up: it looks who waits, then one waits and looks, then it commits."""
+def test_listener_polls_again_for_missed_notification(listener):
+    """A job isn't missed if a worker starts waiting between its INSERT and its commit."""
     with transaction.atomic():
         add.dispatch(1, 2)
 
         def sleep_and_look():
-            listener.sleep(FOR_EVER)
+            listener.sleep(FOREVER_SECONDS)
             return Job.objects.count()
 
         with in_thread(sleep_and_look) as first:
@@ -282,37 +283,37 @@ def test_a_dispatch_that_saw_no_worker_wait_is_looked_for_again(listener):
         with in_thread(sleep_and_look) as registered:
             assert registered.result() == 0
         assert len(holders()) == 1
-    # Nothing will be told; only looks are left.
-    listener.sleep(FOR_EVER)
+    # No notification is sent for this job, so only polling can find it.
+    listener.sleep(FOREVER_SECONDS)
     assert listener._fruitless == 0
     assert Job.objects.count() == 1
 
 
-def test_it_lets_go_when_it_is_told_more_than_it_can_use(listener):
-    sleep_until_told_that_it_waits(listener)
-    with mock.patch.object(idle, "_FIRST_REST", FOR_EVER):
-        listener._rest = FOR_EVER
+def test_listener_backs_off_after_too_many_notifications(listener):
+    sleep_until_waiting(listener)
+    with mock.patch.object(idle, "_FIRST_REST", FOREVER_SECONDS):
+        listener._rest = FOREVER_SECONDS
         for _ in range(idle._UNHEEDED):
             add.dispatch(1, 2)
         eventually(lambda: listener._state is State.RESTING)
         assert holders() == set()
-        # Still at hand, by looks that are short.
+        # While it backs off, the worker still finds jobs by polling at a short interval.
         assert listener.interval <= 0.2
 
 
-def test_it_lets_go_when_nothing_is_ever_for_it(listener):
+def test_listener_backs_off_after_wakeups_without_jobs(listener):
     with mock.patch.object(idle, "_FRUITLESS", 3):
         for _ in range(3):
-            sleep_until_told_that_it_waits(listener)
+            sleep_until_waiting(listener)
             with in_thread(lambda: add.dispatch(1, 2)):
-                listener.sleep(FOR_EVER)
+                listener.sleep(FOREVER_SECONDS)
         eventually(lambda: not holders())
-    # And waits again a little later.
-    sleep_until_told_that_it_waits(listener)
+    # The listener resumes waiting for notifications shortly afterwards.
+    sleep_until_waiting(listener)
 
 
-def test_a_lost_connection_is_replaced(listener, caplog):
-    sleep_until_told_that_it_waits(listener)
+def test_listener_reconnects_after_connection_loss(listener, caplog):
+    sleep_until_waiting(listener)
     [pid] = holders()
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_terminate_backend(%s)", [pid])
@@ -322,13 +323,13 @@ def test_a_lost_connection_is_replaced(listener, caplog):
         return holders() - {pid}
 
     eventually(replaced)
-    sleep_until_told_that_it_waits(listener)
+    sleep_until_waiting(listener)
     with in_thread(lambda: add.dispatch(1, 2)):
-        listener.sleep(FOR_EVER)
+        listener.sleep(FOREVER_SECONDS)
     assert "Cannot listen for jobs, retrying" in caplog.text
 
 
-def test_behind_a_pooler_it_says_so_and_polls(listener, caplog):
+def test_listener_logs_and_polls_behind_pooler(listener, caplog):
     with mock.patch("psycopg.ConnectionInfo.backend_pid", 1):
         listener.sleep(0)
         listener._thread.join(DEADLINE)
@@ -336,14 +337,14 @@ def test_behind_a_pooler_it_says_so_and_polls(listener, caplog):
     assert listener.interval == 0.2
 
 
-def test_a_pools_connections_are_left_alone():
-    """And the project decides after how long a dead line is noticed."""
+def test_statement_timeout_connection_bypasses_pool():
+    """The project's keepalive options still override the defaults."""
     connection = connections["default"]
     connection.close()
-    usual = connection.settings_dict
+    original_settings = connection.settings_dict
     connection.settings_dict = {
-        **usual,
-        "OPTIONS": {**usual["OPTIONS"], "pool": True, "keepalives_idle": 3},
+        **original_settings,
+        "OPTIONS": {**original_settings["OPTIONS"], "pool": True, "keepalives_idle": 3},
     }
     try:
         with TimeLimit("default"):
@@ -351,4 +352,4 @@ def test_a_pools_connections_are_left_alone():
         assert "pool" not in options
         assert (options["keepalives_idle"], options["keepalives_count"]) == (3, 3)
     finally:
-        connection.settings_dict = usual
+        connection.settings_dict = original_settings

@@ -1,4 +1,4 @@
-"""Upgrade of a table that already holds rows: the latest keeps the id, the others only lose it."""
+"""Tests for LatestKeepsDedupId, which clears a duplicated id on all but the newest job."""
 
 import os
 
@@ -21,21 +21,21 @@ from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"], transaction=True)
 
-# 100,000 takes some seconds on each database.
+# With 100,000 rows, the tests take a few seconds on each database.
 ROWS = int(os.environ.get("LEASEQUEUE_TEST_UPGRADE_ROWS", "3000"))
 CONSTRAINT = next(
     one for one in Job._meta.constraints if one.name == "leasequeue_dedup"
 )
 
 
-class Table:
-    """The job table of `other`, and the state of its migrations."""
+class MigratedTable:
+    """The job table in the `other` database, with its migration state."""
 
     def __init__(self):
         self.state = MigrationExecutor(connections["other"]).loader.project_state()
 
     def migrate(self, *steps, atomic=True):
-        """Run operations as one migration does, in one transaction or not."""
+        """Apply the operations as a single migration, optionally in a transaction."""
         migration = migrations.Migration("upgrade", "leasequeue")
         migration.atomic = atomic
         migration.operations = steps
@@ -48,9 +48,9 @@ class Table:
 
 @pytest.fixture
 def old_table():
-    """A job table that has no unique constraint on the ids."""
+    """Yield a job table without the unique constraint on dedup ids."""
     with scratch_database("other"):
-        table = Table()
+        table = MigratedTable()
         table.migrate(migrations.RemoveConstraint("job", CONSTRAINT.name))
         yield table
 
@@ -58,7 +58,7 @@ def old_table():
 add_constraint = migrations.AddConstraint("job", CONSTRAINT)
 
 
-def job(dedup_id, queue="default", **traits):
+def create_job(dedup_id, queue="default", **traits):
     return JobFactory(
         using="other", queue=queue, dedup_id=dedup_id, dedup_hold="finished", **traits
     )
@@ -68,39 +68,43 @@ def table():
     return {row["id"]: row for row in Job.objects.using("other").values()}
 
 
-def test_the_latest_keeps_the_id(old_table):
-    """By primary key, whatever the states; queues and spellings are apart."""
+def test_latest_job_keeps_dedup_id(old_table):
+    """The highest primary key wins in any status. Ids are compared exactly, per queue."""
     kept = [
-        job("single"),
-        job(None),
-        job(None),
-        job("k", queue="another"),
-        job("K"),
-        job("k "),
-        job("ḱ"),
+        create_job("single"),
+        create_job(None),
+        create_job(None),
+        create_job("k", queue="another"),
+        create_job("K"),
+        create_job("k "),
+        create_job("ḱ"),
     ]
-    lost = [job("k", leased=True), job("k"), job("k", succeeded=True)]
-    latest = job("k", failed=True)
-    lost.append(job("j", expired=True))
-    other = job("j")
+    lost = [
+        create_job("k", leased=True),
+        create_job("k"),
+        create_job("k", succeeded=True),
+    ]
+    latest = create_job("k", failed=True)
+    lost.append(create_job("j", expired=True))
+    other = create_job("j")
     before = table()
     old_table.upgrade()
     after = table()
-    for one in [*kept, latest, other]:
-        assert after[one.pk] == before[one.pk]
-    for one in lost:
-        released = before[one.pk]["dedup_id"]
+    for created in [*kept, latest, other]:
+        assert after[created.pk] == before[created.pk]
+    for created in lost:
+        released = before[created.pk]["dedup_id"]
         expected = {"dedup_id": None, "released_dedup_id": released}
-        assert after[one.pk] == {**before[one.pk], **expected}
+        assert after[created.pk] == {**before[created.pk], **expected}
     assert len(after) == len(before)
     old_table.migrate(add_constraint)
 
 
 @pytest.mark.parametrize("atomic", [True, False])
-def test_twice_is_as_once(old_table, atomic):
-    """The second time it writes nothing."""
+def test_operation_is_idempotent(old_table, atomic):
+    """Applying the operation a second time sends no UPDATE."""
     for _ in range(3):
-        job("k")
+        create_job("k")
     old_table.upgrade(atomic=atomic)
     once = table()
     with statements("other") as sent:
@@ -109,9 +113,9 @@ def test_twice_is_as_once(old_table, atomic):
     assert not [sql for sql in sent if sql.startswith("UPDATE")]
 
 
-def many_rows():
-    """Ten jobs for each id, here and there in the table."""
-    first = job(None)
+def create_many_duplicates():
+    """Create ROWS jobs, ten per dedup id, with the duplicates spread across the table."""
+    first = create_job(None)
     for start in range(1, ROWS, 10_000):
         multiply(first, min(10_000, ROWS - start), using="other")
     jobs = Job.objects.using("other")
@@ -121,20 +125,20 @@ def many_rows():
     return jobs
 
 
-def test_many_rows_interrupted_and_run_again(old_table):
-    """What was done before the interruption stays; the next run does the rest."""
-    jobs = many_rows()
+def test_interrupted_operation_can_be_resumed(old_table):
+    """Batches completed before the interruption are kept, and a second run does the rest."""
+    jobs = create_many_duplicates()
     before = dict(jobs.values_list("pk", "dedup_id"))
     ids = set(before.values())
     update = f"UPDATE {connections['other'].ops.quote_name('leasequeue_job')}"
     ended = DatabaseError("The process ends here.")
     with (
         pytest.raises(DatabaseError, match="ends here"),
-        ending_at(update, 3, ended),
+        fail_nth_statement(update, 3, ended),
     ):
         old_table.upgrade(atomic=False)
-    left = jobs.filter(dedup_id__isnull=False).count()
-    assert left == ROWS - 2 * operations.ROWS
+    remaining = jobs.filter(dedup_id__isnull=False).count()
+    assert remaining == ROWS - 2 * operations.ROWS
     with pytest.raises(IntegrityError):
         old_table.migrate(add_constraint)
     old_table.upgrade(add_constraint, atomic=False)
@@ -148,8 +152,8 @@ def test_many_rows_interrupted_and_run_again(old_table):
     assert {**released, **{pk: key for key, pk in held.items()}} == before
 
 
-def ending_at(match, number, error):
-    """Refuse the statement of that number among those that contain `match`."""
+def fail_nth_statement(match, number, error):
+    """Raise `error` from the nth statement that contains `match` onwards (n is `number`)."""
     seen = []
 
     def wrapper(execute, sql, params, many, context):
@@ -162,17 +166,19 @@ def ending_at(match, number, error):
     return connections["other"].execute_wrapper(wrapper)
 
 
-def test_jobs_that_lost_their_id_are_run(old_table):
-    """And a dispatch of the id is answered by the one that kept it."""
-    made = [job("k") for _ in range(3)]
+def test_jobs_that_lost_dedup_id_still_run(old_table):
+    """A new dispatch with the same dedup id returns the job that kept the id."""
+    jobs = [create_job("k") for _ in range(3)]
     old_table.upgrade(add_constraint)
     done = Job.objects.using("other").dispatch(add, [1, 2], dedup="k")
-    assert (done.job.pk, done.outcome) == (made[-1].pk, "skipped")
-    assert {one.id for one in claim(using="other")} == {one.pk for one in made}
+    assert (done.job.pk, done.outcome) == (jobs[-1].pk, "skipped")
+    assert {created.id for created in claim(using="other")} == {
+        created.pk for created in jobs
+    }
 
 
-def test_spellings_that_the_old_column_took_for_one(old_table):
-    """A column that is not compared exactly yet: ids are told apart all the same."""
+def test_ids_are_compared_exactly_in_case_insensitive_column(old_table):
+    """Similar ids stay distinct even if the column doesn't have an exact collation yet."""
     if connections["other"].vendor != "mysql":
         pytest.skip("columns are compared exactly by default")
     with connections["other"].cursor() as cursor:
@@ -180,37 +186,43 @@ def test_spellings_that_the_old_column_took_for_one(old_table):
             "ALTER TABLE leasequeue_job MODIFY dedup_id varchar(510) "
             "CHARACTER SET utf8mb4 COLLATE utf8mb4_general_ci"
         )
-    made = [job(key) for key in ("k", "K", "k ", "ḱ", "k")]
+    jobs = [create_job(key) for key in ("k", "K", "k ", "ḱ", "k")]
     old_table.upgrade()
     after = table()
-    assert [after[one.pk]["dedup_id"] for one in made] == [None, "K", "k ", "ḱ", "k"]
+    assert [after[created.pk]["dedup_id"] for created in jobs] == [
+        None,
+        "K",
+        "k ",
+        "ḱ",
+        "k",
+    ]
 
 
-class JobsElsewhere:
+class NoMigrationsRouter:
     def allow_migrate(self, db, app_label, **hints):
         return False
 
 
-def test_jobs_that_a_router_keeps_elsewhere(old_table):
-    """Their table is not here, or not in use: nothing is read or written."""
+def test_operation_respects_database_router(old_table):
+    """The job table isn't read or written on a database that the router excludes."""
     with (
-        override_settings(DATABASE_ROUTERS=[JobsElsewhere()]),
+        override_settings(DATABASE_ROUTERS=[NoMigrationsRouter()]),
         statements("other") as sent,
     ):
         old_table.upgrade(atomic=False)
     assert not [sql for sql in sent if "leasequeue_job" in sql]
 
 
-def test_it_can_be_written_and_undone(old_table):
-    """makemigrations writes it as it is made; backwards it does nothing."""
+def test_operation_is_serializable_and_reversible(old_table):
+    """makemigrations can write the operation, and reversing it changes nothing."""
     operation = LatestKeepsDedupId()
     written, imports = OperationWriter(operation).serialize()
     assert "LatestKeepsDedupId(" in written
     assert imports == {"import django_leasequeue.operations"}
     assert "latest" in operation.describe()
-    made = job("k"), job("k")
+    jobs = create_job("k"), create_job("k")
     with connections["other"].schema_editor() as editor:
         operation.database_backwards(
             "leasequeue", editor, old_table.state, old_table.state
         )
-    assert [table()[one.pk]["dedup_id"] for one in made] == ["k", "k"]
+    assert [table()[created.pk]["dedup_id"] for created in jobs] == ["k", "k"]

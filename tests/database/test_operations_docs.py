@@ -1,4 +1,4 @@
-"""The commands, tables and Python of the pages for operators do what the texts say."""
+"""Check that the commands, lists and code samples in the operations docs are correct."""
 
 import json
 import logging
@@ -28,54 +28,56 @@ from tests.support import documents
 from tests.support.factories import JobFactory, make_worker
 from tests.support.processes import ROOT
 
-TEXT = (ROOT / "docs/troubleshooting.md").read_text()
-COMMANDS = (ROOT / "docs/commands.md").read_text()
-CLI = COMMANDS.partition("\n## jobs\n")[2].partition("\n## ")[0]
-[JOBS] = documents.blocks("console", CLI)
+TROUBLESHOOTING_PAGE = (ROOT / "docs/troubleshooting.md").read_text()
+COMMANDS_PAGE = (ROOT / "docs/commands.md").read_text()
+JOBS_COMMAND_SECTION = COMMANDS_PAGE.partition("\n## jobs\n")[2].partition("\n## ")[0]
+[JOBS] = documents.blocks("console", JOBS_COMMAND_SECTION)
 [REDACT] = documents.blocks("python", (ROOT / "docs/admin.md").read_text())
-WHY, TIMELINE = documents.blocks("python", TEXT)
-MONITORING = (ROOT / "docs/monitoring.md").read_text()
-[CHECKS] = documents.blocks("console", MONITORING)
-URLS, TRACING, SENTRY, JSON_LOG = documents.blocks("python", MONITORING)
+WHY, TIMELINE = documents.blocks("python", TROUBLESHOOTING_PAGE)
+MONITORING_PAGE = (ROOT / "docs/monitoring.md").read_text()
+[CHECKS] = documents.blocks("console", MONITORING_PAGE)
+URLS, TRACING, SENTRY, JSON_LOG = documents.blocks("python", MONITORING_PAGE)
 
 
-def run(line):
-    """Run a line's command; returns its exit code."""
-    words = shlex.split(line)
-    assert words[:3] == ["$", "python", "manage.py"]
+def run_documented_command(line):
+    """Run a `$ python manage.py ...` line from the docs and return its exit code."""
+    argv = shlex.split(line)
+    assert argv[:3] == ["$", "python", "manage.py"]
     try:
-        call_command(*words[3:])
+        call_command(*argv[3:])
     except CommandError as error:
         return error.returncode
     return 0
 
 
-def listed(text, title):
-    """The names that the items of the lists under a heading begin with."""
+def documented_names(text, title):
+    """Return the names that start the list items in the section with the given title."""
     section = text.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
     starts = re.findall(r"^- (`[\w-]+`(?:, `\w+`)*)", section, re.M)
     return ", ".join(starts).replace("`", "").split(", ")
 
 
-def test_each_command_runs(capsys):
+def test_documented_jobs_commands_run(capsys):
     for pk in (41, 42):
         JobFactory(pk=pk, failed=True)
     JobFactory(pk=43, scheduled=True)
     JobFactory(group="import-2049")
-    codes = [run(line) for line in JOBS.splitlines()]
-    # Those without --yes have no terminal to ask at.
+    codes = [run_documented_command(line) for line in JOBS.splitlines()]
+    # Commands without --yes exit with 2, as there is no terminal for the confirmation prompt.
     assert codes == [0, 0, 2, 2, 0, 0]
 
 
-def test_verbs_and_their_limits():
-    assert sorted(listed(COMMANDS, "jobs")) == sorted(VERBS)
-    assert f"{job_actions.MOST:,} jobs a call" in CLI.replace("\n", " ")
+def test_documented_subcommands_and_limits():
+    assert sorted(documented_names(COMMANDS_PAGE, "jobs")) == sorted(VERBS)
+    assert f"{job_actions.MOST:,} jobs a call" in JOBS_COMMAND_SECTION.replace(
+        "\n", " "
+    )
     parser = ArgumentParser()
     job_reports.add_list_arguments(parser)
-    assert f"`--limit` ({parser.get_default('limit')})" in CLI
+    assert f"`--limit` ({parser.get_default('limit')})" in JOBS_COMMAND_SECTION
 
 
-def test_a_restored_copy_has_nothing_left_to_run():
+def test_restored_backup_snippet_cancels_jobs_and_pauses_schedules():
     for trait in ({}, {"scheduled": True}, {"leased": True}):
         JobFactory(**trait)
     Schedule.objects.put("sum", tasks.add, every(minutes=1), args=[1, 2])
@@ -85,36 +87,40 @@ def test_a_restored_copy_has_nothing_left_to_run():
     assert Schedule.objects.get().paused_at is not None
 
 
-def test_redact(settings):
+def test_redact_example(settings):
     with mock.patch.dict(registry._tasks):
         module = ModuleType("shop.tasks")
         exec(REDACT, vars(module))
         rules = [
             getattr(module, name).options.redaction for name in ("connect", "charge")
         ]
-    told = {"args": [7, "secret"], "result": "session"}
-    assert rules[0].shown(told) == {"args": [7, "[hidden]"], "result": "[hidden]"}
+    values = {"args": [7, "secret"], "result": "session"}
+    assert rules[0].shown(values) == {"args": [7, "[hidden]"], "result": "[hidden]"}
     assert rules[1].shown({"args": ["4111-1111", 7]}) == {"args": ["…1111", 7]}
     cleaned = rules[1].without(["4111-1111", 7], {})
     assert cleaned("4111-1111 was refused") == "[hidden] was refused"
 
 
-def test_sentry(monkeypatch):
-    """With its names alone: tried with 2.78 and 3.1."""
-    given, logs = {}, ModuleType("sentry_sdk.integrations.logging")
+def test_sentry_example(monkeypatch):
+    """Use a stub of sentry_sdk. The example was tried with versions 2.78 and 3.1."""
+    init_options, logs = {}, ModuleType("sentry_sdk.integrations.logging")
     logs.LoggingIntegration = dict
     sdk = ModuleType("sentry_sdk")
-    sdk.init = given.update
+    sdk.init = init_options.update
     monkeypatch.setitem(sys.modules, "sentry_sdk", sdk)
     monkeypatch.setitem(sys.modules, "sentry_sdk.integrations", ModuleType("with it"))
     monkeypatch.setitem(sys.modules, logs.__name__, logs)
     exec(SENTRY, {})
-    assert given["integrations"] == [{"event_level": logging.ERROR}]
+    assert init_options["integrations"] == [{"event_level": logging.ERROR}]
     events = [{"logger": log.logger.logger.name}, {"logger": "django.tasks"}, {}]
-    assert [given["before_send"](one, {}) for one in events] == [events[0], None, {}]
+    assert [init_options["before_send"](event, {}) for event in events] == [
+        events[0],
+        None,
+        {},
+    ]
 
 
-def test_why(capsys):
+def test_why_example(capsys):
     job = JobFactory(pk=41)
     exec(WHY, {"job": job, "Job": Job})
     assert (
@@ -126,40 +132,44 @@ def test_why(capsys):
         assert part in WHY
 
 
-def test_list_of_causes():
-    assert listed(TEXT, "Causes") == [kind.value for kind in Kind]
-    assert f"the first {why.MOST_AHEAD:,} are counted" in TEXT
+def test_documented_causes_are_complete():
+    assert documented_names(TROUBLESHOOTING_PAGE, "Causes") == [
+        kind.value for kind in Kind
+    ]
+    assert f"the first {why.MOST_AHEAD:,} are counted" in TROUBLESHOOTING_PAGE
 
 
-def test_timeline(capsys):
+def test_timeline_example(capsys):
     exec(TIMELINE, {"job": JobFactory(leased=True)})
     assert "Dispatched." in capsys.readouterr().out
-    told = listed(TEXT, "What happened to my job?")
-    assert sorted(told) == sorted(kind.value for kind in history.Kind)
-    assert f"the newest {history.MOST_STEPS} are listed" in TEXT
+    documented = documented_names(TROUBLESHOOTING_PAGE, "What happened to my job?")
+    assert sorted(documented) == sorted(kind.value for kind in history.Kind)
+    assert f"the newest {history.MOST_STEPS} are listed" in TROUBLESHOOTING_PAGE
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_checks(capsys):
-    codes = [run(line) for line in CHECKS.splitlines()]
+def test_checkjobs_examples(capsys):
+    codes = [run_documented_command(line) for line in CHECKS.splitlines()]
     assert codes == [0, 0]
     JobFactory()
     make_worker()
-    assert [run(line) for line in CHECKS.splitlines()] == [0, 0]
+    assert [run_documented_command(line) for line in CHECKS.splitlines()] == [0, 0]
     assert (
-        run("$ python manage.py checkjobs --host --max-age none --no-worker-needed")
+        run_documented_command(
+            "$ python manage.py checkjobs --host --max-age none --no-worker-needed"
+        )
         == 1
     )
 
 
-def test_what_is_asked_without_options():
+def test_documented_checkjobs_defaults():
     parser = checkjobs.Command().create_parser("manage.py", "checkjobs")
     spans = [parser.get_default(name) for name in ("max_age", "max_late", "window")]
     assert spans == [300, 300, 3600]
-    assert MONITORING.count("five minutes") == 2
+    assert MONITORING_PAGE.count("five minutes") == 2
 
 
-def test_urls(client, settings, monkeypatch):
+def test_monitoring_urls_example(client, settings, monkeypatch):
     monkeypatch.setenv("QUEUE_TOKEN", "t" * 16)
     urls = ModuleType("urls")
     exec(URLS, vars(urls))
@@ -172,8 +182,8 @@ def test_urls(client, settings, monkeypatch):
         assert client.get(url, headers=headers).status_code == 403
 
 
-def test_tracing(settings):
-    # A process can set its provider only once.
+def test_tracing_example(settings):
+    # The tracer provider can only be set once per process, so the call is mocked.
     with mock.patch("opentelemetry.trace.set_tracer_provider") as set_provider:
         exec(TRACING, names := {})
     names["provider"].shutdown()
@@ -182,12 +192,12 @@ def test_tracing(settings):
     assert conf.tracer is not None
 
 
-def logged(snippet, capsys):
-    """Cancel a job, retry it and run it under the snippet's LOGGING; return it and the output."""
+def capture_job_logs(snippet, capsys):
+    """Cancel, retry and run a job with the snippet's LOGGING. Return the job and output."""
     exec(snippet, names := {})
     package = logging.getLogger("django_leasequeue")
     level = package.level
-    # dictConfig() would close the handlers of pytest.
+    # Stop dictConfig() from closing pytest's log handlers.
     with (
         mock.patch("logging.config._clearExistingHandlers"),
         mock.patch.object(package, "handlers", []),
@@ -197,17 +207,19 @@ def logged(snippet, capsys):
             job = tasks.fail.dispatch("two\nlines").job
             job.cancel()
             job.retry()
-            run(f"$ python manage.py runjobs --job {job.pk}")
+            run_documented_command(f"$ python manage.py runjobs --job {job.pk}")
         finally:
             package.setLevel(level)
     return Job.objects.get(), "".join(capsys.readouterr())
 
 
 @pytest.mark.django_db(transaction=True)
-def test_json_log(capsys):
-    job, output = logged(JSON_LOG, capsys)
+def test_json_logging_example(capsys):
+    job, output = capture_job_logs(JSON_LOG, capsys)
     lines = map(json.loads, output.splitlines())
-    cancel, retry, start, end = (one for one in lines if one.get("job_id") == job.pk)
+    cancel, retry, start, end = (
+        record for record in lines if record.get("job_id") == job.pk
+    )
     assert [cancel["change"], retry["change"]] == ["cancelled", "retried"]
     assert (start["task"], start["attempt"]) == (job.task, 1)
     assert (end["outcome"], end["exception_class"]) == ("failed", "builtins.ValueError")
@@ -216,8 +228,8 @@ def test_json_log(capsys):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_terminal_log(capsys):
-    [handler] = re.findall(r"use the handler `(.+)`", MONITORING)
+def test_terminal_logging_example(capsys):
+    [handler] = re.findall(r"use the handler `(.+)`", MONITORING_PAGE)
     snippet = f"{JSON_LOG}LOGGING['handlers']['json'] = {handler}"
-    job, output = logged(snippet, capsys)
+    job, output = capture_job_logs(snippet, capsys)
     assert f"Job {job.pk} (tests.tasks.fail) failed" in output

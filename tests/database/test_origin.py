@@ -1,4 +1,4 @@
-"""By whom or where a job was dispatched: what its row says."""
+"""Tests for Job.dispatched_by, which records who or what dispatched a job."""
 
 from types import SimpleNamespace
 
@@ -25,17 +25,16 @@ pytestmark = pytest.mark.django_db
 
 
 def origin_of(job):
-    """What is stored, which the instance shows as well."""
+    """Return the job's dispatched_by, after asserting that it matches the stored value."""
     assert row(job)["dispatched_by"] == job.dispatched_by
     return job.dispatched_by
 
 
-def test_no_origin_was_named():
-    """A row that costs nothing for it."""
+def test_dispatched_by_defaults_to_none():
     assert origin_of(add.dispatch(1, 2).job) is None
 
 
-WAYS = {
+DISPATCH_METHODS = {
     "dispatch": lambda: [Job.objects.dispatch(add, [1, 2])],
     "of the task": lambda: [add.using(priority=1).dispatch(1, 2)],
     "with an id": lambda: [add.using(dedup="k").dispatch(1, 2)],
@@ -47,28 +46,27 @@ WAYS = {
 }
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_every_way_to_dispatch(way):
+@pytest.mark.parametrize("way", DISPATCH_METHODS)
+def test_every_dispatch_method_records_origin(way):
     with dispatched_by("nightly import"):
-        done = WAYS[way]()
-    assert {origin_of(one.job) for one in done} == {"nightly import"}
+        results = DISPATCH_METHODS[way]()
+    assert {origin_of(result.job) for result in results} == {"nightly import"}
 
 
-def test_tasks_of_django(settings):
-    """What enqueue() stores is dispatched like any other job."""
+def test_django_tasks_enqueue_records_origin(settings):
     pytest.importorskip("django.tasks", reason="came with Django 6.0")
     from tests.support.tasks import django_tasks as tasks
 
-    ours = "django_leasequeue.backend.LeaseQueueBackend"
-    settings.TASKS = {"default": {"BACKEND": ours, "QUEUES": []}}
+    backend = "django_leasequeue.backend.LeaseQueueBackend"
+    settings.TASKS = {"default": {"BACKEND": backend, "QUEUES": []}}
     settings.LEASEQUEUE = tasks.SETTINGS
     with dispatched_by("ann"):
         result = tasks.answer.enqueue()
     assert Job.objects.get(pk=result.id).dispatched_by == "ann"
 
 
-def test_blocks():
-    """The inner one counts; what is cut or no database takes is made to fit."""
+def test_nested_dispatched_by_blocks():
+    """The innermost block wins, and a value that is too long or contains NUL is sanitized."""
     seen = []
     with dispatched_by("outer"):
         with dispatched_by(lambda: "x" * 500 + "\0"):
@@ -81,8 +79,8 @@ def test_blocks():
     assert origins.current_origin() is None
 
 
-def test_what_a_dispatch_finds_keeps_its_own():
-    """Also if it is given new arguments."""
+def test_duplicate_dispatch_keeps_original_origin():
+    """The existing job keeps its origin even if its arguments are replaced."""
     with dispatched_by("first"):
         job, _ = add.using(dedup="k").dispatch(1, 2)
     with dispatched_by("second"):
@@ -91,32 +89,32 @@ def test_what_a_dispatch_finds_keeps_its_own():
     assert row(job)["dispatched_by"] == "first"
 
 
-# --- Inside of jobs
+# --- Dispatching from a task
 
 
-async def _soon():
+async def _dispatch_async():
     await add.adispatch(1, 2)
 
 
-def _at_commit():
+def _dispatch_on_commit():
     transaction.on_commit(lambda: add.dispatch(1, 2))
 
 
-KINDS = {
+PARENT_TASKS = {
     "plain": (lambda: add.dispatch(1, 2) and None, {}),
-    "async": (_soon, {}),
-    "atomic": (_at_commit, {"atomic": True}),
+    "async": (_dispatch_async, {}),
+    "atomic": (_dispatch_on_commit, {"atomic": True}),
     "callback": (lambda: None, {"on_success": lambda ended: add.dispatch(1, 2)}),
 }
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", PARENT_TASKS)
 @pytest.mark.django_db(transaction=True)
-def test_what_a_job_dispatches(kind):
-    function, options = KINDS[kind]
+def test_job_dispatched_by_task_records_parent_job(kind):
+    function, options = PARENT_TASKS[kind]
     with temporary_task(function, name="tests.parent", **options) as parent:
         job, _ = parent.dispatch()
-        assert [one.job.status for one in run_jobs()] == ["succeeded"] * 2
+        assert [result.job.status for result in run_jobs()] == ["succeeded"] * 2
     child = Job.objects.exclude(pk=job.pk).get()
     assert child.dispatched_by == f"job {job.pk}"
     assert origins.job_of(child.dispatched_by) == job.pk
@@ -124,62 +122,66 @@ def test_what_a_job_dispatches(kind):
 
 
 @pytest.mark.parametrize("text", [None, "", "job", "job x", "job ²", "ann: 7"])
-def test_what_is_no_job(text):
+def test_origin_without_job_id_is_not_parsed_as_job(text):
     assert origins.job_of(text) is None
 
 
 # --- Schedules
 
 
-def test_schedules():
-    """The job of a tick has its schedule for that; one that is wanted now says by whom."""
+def test_origin_of_scheduled_jobs():
+    """A job created on schedule has no origin. run_now() records who requested the job."""
     rule = every(hours=1, args=[1, 2], overlap="allow")
     schedule = a_schedule(rule, ago=STEP + HALF)
-    mine = Schedule.objects.filter(name="s")
-    [(wanted, _)] = mine.run_now(by="ann")
+    schedules = Schedule.objects.filter(name="s")
+    [(by_ann, _)] = schedules.run_now(by="ann")
     with dispatched_by("admin: bob"):
-        [(there, _)] = mine.run_now(by="bob")
-        [of_tick] = tick(schedule).jobs
-    assert [row(job)["schedule"] for job in (wanted, there, of_tick)] == ["s"] * 3
-    origins = [origin_of(job) for job in (wanted, there, of_tick)]
+        [(by_bob, _)] = schedules.run_now(by="bob")
+        [scheduled_job] = tick(schedule).jobs
+    assert [row(job)["schedule"] for job in (by_ann, by_bob, scheduled_job)] == [
+        "s"
+    ] * 3
+    origins = [origin_of(job) for job in (by_ann, by_bob, scheduled_job)]
     assert origins == ["ann", "admin: bob", None]
 
 
 # --- Requests
 
 
-def answer(request):
+def sync_view(request):
     return add.dispatch(1, 2).job
 
 
-async def soon(request):
+async def async_view(request):
     return (await add.adispatch(1, 2)).job
 
 
-def test_a_request():
+def test_middleware_records_request():
     request = RequestFactory().post("/orders/7/?secret=1")
-    assert origin_of(DispatchedByMiddleware(answer)(request)) == "POST /orders/7/"
+    assert origin_of(DispatchedByMiddleware(sync_view)(request)) == "POST /orders/7/"
     request.user = User(username="ann")
-    assert origin_of(DispatchedByMiddleware(answer)(request)) == "ann: POST /orders/7/"
+    assert (
+        origin_of(DispatchedByMiddleware(sync_view)(request)) == "ann: POST /orders/7/"
+    )
     assert origins.current_origin() is None
 
 
-def test_an_async_request():
+def test_middleware_records_async_request():
     request = RequestFactory().get("/a/")
-    within = DispatchedByMiddleware(soon)
-    assert iscoroutinefunction(within)
-    assert origin_of(async_to_sync(within)(request)) == "GET /a/"
+    middleware = DispatchedByMiddleware(async_view)
+    assert iscoroutinefunction(middleware)
+    assert origin_of(async_to_sync(middleware)(request)) == "GET /a/"
 
 
-def test_the_user_that_an_async_view_has_asked_for():
-    """By auser(), which leaves request.user as it was; who logs in or out is told by both."""
+def test_middleware_records_user_loaded_by_auser():
+    """The origin follows auser(), which doesn't evaluate request.user, and alogout()."""
 
     async def view(request):
-        before = await soon(request)
+        before = await async_view(request)
         await request.auser()
-        seen = [before, await soon(request)]
+        seen = [before, await async_view(request)]
         await alogout(request)
-        return [*seen, await soon(request)]
+        return [*seen, await async_view(request)]
 
     request = RequestFactory().get("/a/")
     request.session = SessionStore()
@@ -189,8 +191,8 @@ def test_the_user_that_an_async_view_has_asked_for():
     assert [job.dispatched_by for job in jobs] == ["GET /a/", "ann: GET /a/", "GET /a/"]
 
 
-def test_the_user_of_a_request_is_not_asked_for():
-    """Who it is is told where the session was looked at; an unknown user is left out."""
+def test_middleware_does_not_load_lazy_user():
+    """The user is only recorded if it is already loaded and isn't anonymous."""
     request = SimpleNamespace(method="GET", path="/")
     request.user = SimpleLazyObject(lambda: User(username="ann"))
     assert of_request(request) == "GET /"
@@ -204,7 +206,7 @@ def test_the_user_of_a_request_is_not_asked_for():
 
 
 @pytest.mark.parametrize(
-    ("argv", "told"),
+    ("argv", "expected"),
     [
         (["./manage.py", "import_orders", "--all"], "manage.py import_orders"),
         (["/venv/bin/django-admin", "shell"], "manage.py shell"),
@@ -217,5 +219,5 @@ def test_the_user_of_a_request_is_not_asked_for():
         ([], None),
     ],
 )
-def test_a_management_command(argv, told):
-    assert origins.command_of(argv) == told
+def test_origin_from_command_line(argv, expected):
+    assert origins.command_of(argv) == expected

@@ -1,4 +1,4 @@
-"""worker.output: a worker goes on while the project's logging or tracing blocks."""
+"""A worker keeps running jobs while the project's logging or tracing code blocks."""
 
 import contextlib
 import logging
@@ -26,11 +26,11 @@ from tests.support.job_rows import temporary_task
 from tests.support.workers import statuses
 
 pytestmark = pytest.mark.django_db(transaction=True)
-PACKAGE = logging.getLogger("django_leasequeue")
+PACKAGE_LOGGER = logging.getLogger("django_leasequeue")
 
 
 class Blocker:
-    """A function that blocks each caller until release()."""
+    """A callable that blocks every caller until release() is called."""
 
     def __init__(self):
         self._entered, self._released = threading.Event(), threading.Event()
@@ -47,33 +47,33 @@ class Blocker:
 
 @pytest.fixture
 def blocker():
-    made = Blocker()
-    yield made
-    made.release()
+    instance = Blocker()
+    yield instance
+    instance.release()
 
 
 @pytest.fixture(autouse=True)
 def _info_level(caplog):
-    caplog.set_level(logging.INFO, PACKAGE.name)
+    caplog.set_level(logging.INFO, PACKAGE_LOGGER.name)
 
 
 @contextlib.contextmanager
-def handler(emit, name=PACKAGE.name):
-    made = logging.Handler()
-    made.emit = emit
-    logging.getLogger(name).addHandler(made)
+def handler(emit, name=PACKAGE_LOGGER.name):
+    log_handler = logging.Handler()
+    log_handler.emit = emit
+    logging.getLogger(name).addHandler(log_handler)
     try:
-        yield made
+        yield log_handler
     finally:
-        logging.getLogger(name).removeHandler(made)
+        logging.getLogger(name).removeHandler(log_handler)
 
 
 @contextlib.contextmanager
 def record_factory(change):
-    usual = logging.getLogRecordFactory()
+    original_factory = logging.getLogRecordFactory()
 
     def make(*args, **kwargs):
-        record = usual(*args, **kwargs)
+        record = original_factory(*args, **kwargs)
         change(record)
         return record
 
@@ -81,13 +81,13 @@ def record_factory(change):
     try:
         yield
     finally:
-        logging.setLogRecordFactory(usual)
+        logging.setLogRecordFactory(original_factory)
 
 
 @contextlib.contextmanager
-def connected(receiver, *some_signals):
+def receiver_connected(receiver, *signal_list):
     with contextlib.ExitStack() as stack:
-        for signal in some_signals:
+        for signal in signal_list:
             signal.connect(receiver)
             stack.callback(signal.disconnect, receiver)
         yield
@@ -101,7 +101,7 @@ def run_drain():
 
 
 def drain_while_blocked(blocker, expected):
-    """Assert that a drain stores these statuses while the blocker holds a thread."""
+    """Assert that jobs reach the expected statuses while the blocker holds a thread."""
     with in_thread(run_drain):
         try:
             blocker.wait()
@@ -110,12 +110,12 @@ def drain_while_blocked(blocker, expected):
             blocker.release()
 
 
-def dispatch_some():
-    """Dispatch a job of each kind that a worker logs differently; return their statuses."""
+def dispatch_mixed_jobs():
+    """Dispatch jobs that cover each kind of log message. Return the expected status counts."""
     tasks.fail.dispatch()
     tasks.record_effect_atomically.dispatch("x")
     tasks.add.using(after=tasks.add.dispatch(1, 2).job).dispatch(3, 4)
-    # The claim cancels and logs this one.
+    # This job has expired, so the claim cancels it and logs that.
     expired = tasks.add.using(expires=60).dispatch(5, 6).job
     Job.objects.filter(pk=expired.pk).update(expires_at=expired.created_at)
     return {"failed": 1, "succeeded": 3, "cancelled": 1}
@@ -127,19 +127,19 @@ def dispatch_some():
         handler,
         record_factory,
         lambda block: mock.patch.object(logger.logger, "filters", [block]),
-        # As Sentry does.
+        # Sentry patches callHandlers() like this.
         lambda block: mock.patch.object(logging.Logger, "callHandlers", block),
         lambda block: mock.patch.object(drain.ProgressLines, "show", block),
     ],
     ids=["handler", "factory", "filter", "tracker", "progress"],
 )
-def test_jobs_end_while_output_blocks(blocking, blocker):
-    expected = dispatch_some()
+def test_jobs_finish_while_logging_blocks(blocking, blocker):
+    expected = dispatch_mixed_jobs()
     with blocking(blocker):
         drain_while_blocked(blocker, expected)
 
 
-def test_statements_of_the_worker_are_logged_without_waiting(blocker, settings, caplog):
+def test_blocked_sql_logging_does_not_block_worker(blocker, settings, caplog):
     def emit(record):
         if record.threadName == "leasequeue-settler":
             blocker()
@@ -149,7 +149,8 @@ def test_statements_of_the_worker_are_logged_without_waiting(blocker, settings, 
     settings.DEBUG = True
     caplog.set_level(logging.DEBUG, "django.db.backends")
     with handler(lambda record: None, "django.db.backends") as added:
-        # A filter, since the test's own statements need the handler's lock.
+        # Block in a filter: emit() would hold the handler's lock, which the test's own
+        # queries need.
         added.addFilter(emit)
         drain_while_blocked(blocker, expected)
 
@@ -157,8 +158,8 @@ def test_statements_of_the_worker_are_logged_without_waiting(blocker, settings, 
 @pytest.mark.parametrize(
     "signal", [job_started, job_settled], ids=["started", "settled"]
 )
-def test_errors_of_receivers_are_logged_without_waiting(signal, blocker):
-    """Django logs them itself, and by default mails them to the admins."""
+def test_blocked_logging_of_receiver_errors_does_not_block_worker(signal, blocker):
+    """Django logs receiver errors itself, and by default emails them to the admins."""
     calls = []
 
     def fail(**kwargs):
@@ -168,7 +169,7 @@ def test_errors_of_receivers_are_logged_without_waiting(signal, blocker):
     tasks.add.dispatch(1, 2)
     tasks.add.dispatch(3, 4)
     with (
-        connected(fail, signal),
+        receiver_connected(fail, signal),
         handler(blocker, "django.dispatch"),
         in_thread(run_drain),
     ):
@@ -179,7 +180,7 @@ def test_errors_of_receivers_are_logged_without_waiting(signal, blocker):
             blocker.release()
 
 
-def test_django_logs_its_tasks_without_waiting(blocker, settings, caplog):
+def test_blocked_django_tasks_logging_does_not_block_worker(blocker, settings, caplog):
     pytest.importorskip("django.tasks", reason="came with Django 6.0")
     from tests.support.tasks import django_tasks
 
@@ -191,8 +192,8 @@ def test_django_logs_its_tasks_without_waiting(blocker, settings, caplog):
         drain_while_blocked(blocker, {"succeeded": 2})
 
 
-def test_jobs_end_while_a_span_processor_blocks(blocker, settings, monkeypatch):
-    expected, ended, at_stop = dispatch_some(), [], []
+def test_jobs_finish_while_span_processor_blocks(blocker, settings, monkeypatch):
+    expected, ended, at_stop = dispatch_mixed_jobs(), [], []
 
     class Exporter(SpanProcessor):
         def on_end(self, span):
@@ -204,33 +205,39 @@ def test_jobs_end_while_a_span_processor_blocks(blocker, settings, monkeypatch):
     provider.add_span_processor(Exporter())
     monkeypatch.setattr(tracing, "_tracer", provider.get_tracer("test"))
     monkeypatch.setattr(output, "_MIN_FLUSH_SECONDS", DEADLINE)
-    with connected(lambda **kwargs: at_stop.extend(ended), worker_stopped):
+    with receiver_connected(lambda **kwargs: at_stop.extend(ended), worker_stopped):
         drain_while_blocked(blocker, expected)
     assert len(at_stop) == 4
 
 
-def test_keeper_calls_no_receiver_of_model_signals():
+def test_worker_bookkeeping_sends_no_model_signals():
     senders = []
     model_signals = signals.pre_save, signals.post_save, signals.post_delete
     with temporary_task(lambda: Worker.objects.count(), name="count") as count:
         count.dispatch()
-        with connected(lambda sender, **kwargs: senders.append(sender), *model_signals):
+        with receiver_connected(
+            lambda sender, **kwargs: senders.append(sender), *model_signals
+        ):
             run_drain()
     assert (senders, statuses()) == ([], {"succeeded": 1})
     assert not Worker.objects.exists()
 
 
-def test_run_job_returns_after_its_lines_in_their_order(caplog, monkeypatch):
-    """Even if the handler lags behind."""
+def test_run_job_flushes_log_in_order_before_returning(caplog, monkeypatch):
+    """The order holds even if logging is slow."""
     monkeypatch.setattr(output, "_MAX_START_SECONDS", DEADLINE)
     monkeypatch.setattr(output, "_SLOW_CALL_SECONDS", DEADLINE)
     lag = threading.Event().wait
-    with temporary_task(lambda: PACKAGE.info("in the task"), name="talk") as talk:
+    with temporary_task(
+        lambda: PACKAGE_LOGGER.info("in the task"), name="talk"
+    ) as talk:
         job = talk.dispatch().job
         with mock.patch.object(logger.logger, "filters", [lambda _: not lag(0.02)]):
             run_job(job.pk)
-    about_job = [one for one in caplog.records if not one.message.startswith("Worker")]
-    assert [one.message.partition(" after")[0] for one in about_job] == [
+    about_job = [
+        record for record in caplog.records if not record.message.startswith("Worker")
+    ]
+    assert [record.message.partition(" after")[0] for record in about_job] == [
         f"Job {job.pk} (talk) starts",
         "in the task",
         f"Job {job.pk} (talk) succeeded",
@@ -239,8 +246,8 @@ def test_run_job_returns_after_its_lines_in_their_order(caplog, monkeypatch):
     assert "has stopped" in caplog.messages[-1]
 
 
-def test_record_factory_may_set_the_names_of_extra(caplog):
-    caplog.set_level(logging.DEBUG, PACKAGE.name)
+def test_record_factory_may_set_same_attributes_as_extra(caplog):
+    caplog.set_level(logging.DEBUG, PACKAGE_LOGGER.name)
     names = dict.fromkeys(("job_id", "task", "queue", "worker", "change"), "-")
     with record_factory(lambda record: vars(record).update(names)):
         failed, cancelled = tasks.fail.dispatch().job, tasks.fail.dispatch().job
@@ -256,7 +263,7 @@ def test_record_factory_may_set_the_names_of_extra(caplog):
     ]
 
 
-def test_handler_gets_the_callers_context_but_its_own_clients():
+def test_handler_shares_context_variables_but_not_connections():
     variable, seen = ContextVar("trace"), []
 
     def emit(record):
@@ -273,7 +280,7 @@ def test_handler_gets_the_callers_context_but_its_own_clients():
     eventually(lambda: seen[2].connection is None)
 
 
-def test_hung_handler_is_reported_and_loses_only_the_overflow(
+def test_hung_handler_is_reported_and_only_overflow_is_dropped(
     blocker, capsys, caplog, monkeypatch
 ):
     monkeypatch.setattr(call_queue, "PERIOD", 0.01)
@@ -301,14 +308,14 @@ def test_hung_handler_is_reported_and_loses_only_the_overflow(
     text = "".join(printed)
     assert "test_output.py" in text and r"Job \x1b[2J failed" in text
     assert "info 0" not in text
-    # The hang's own warning and "first" take two of the five places.
-    infos = [one for one in caplog.messages if one.startswith("info")]
+    # The warning about the hang and the "first" message take two of the queue's five entries.
+    infos = [record for record in caplog.messages if record.startswith("info")]
     assert infos == ["info 0", "info 1", "info 2"]
     assert r"Job \x1b[2J failed" in caplog.messages
-    assert sum(getattr(one, "dropped", 0) for one in caplog.records) == 17
+    assert sum(getattr(record, "dropped", 0) for record in caplog.records) == 17
 
 
-def test_quick_jobs_do_not_outrun_a_working_handler(caplog, monkeypatch):
+def test_fast_jobs_do_not_overflow_slow_handler(caplog, monkeypatch):
     monkeypatch.setattr(output, "_MAX_WAITS", 0)
     monkeypatch.setattr(output, "_MAX_BACKLOG", 5)
     monkeypatch.setattr(output, "_MAX_START_SECONDS", DEADLINE)
@@ -323,8 +330,8 @@ def test_quick_jobs_do_not_outrun_a_working_handler(caplog, monkeypatch):
     assert caplog.messages == [f"Job {number} starts" for number in range(50)]
 
 
-def test_event_loop_starts_without_waiting_for_the_log_of_asyncio(blocker, caplog):
-    """The thread that claims creates the loop, and asyncio logs that."""
+def test_blocked_asyncio_logging_does_not_block_event_loop_start(blocker, caplog):
+    """asyncio logs the creation of the event loop, which happens in the claiming thread."""
 
     async def nothing():
         pass
@@ -335,8 +342,8 @@ def test_event_loop_starts_without_waiting_for_the_log_of_asyncio(blocker, caplo
         drain_while_blocked(blocker, {"succeeded": 1})
 
 
-def test_connection_of_a_handler_is_not_taken_for_that_of_the_run():
-    """A run's connection decides whether its lease may last: see own_lease.may_last()."""
+def test_handler_connection_is_not_mistaken_for_task_connection():
+    """This matters because the task's connection is used to decide if its lease is kept."""
 
     def emit(record):
         connections["default"].close()
@@ -356,8 +363,10 @@ def test_connection_of_a_handler_is_not_taken_for_that_of_the_run():
     assert job.result is True
 
 
-def test_only_the_last_block_gives_up_on_the_log(blocker, capsys, monkeypatch):
-    """As when two requests call run_job(), and a mail about the other one's job is being sent."""
+def test_only_last_deferred_block_abandons_pending_records(
+    blocker, capsys, monkeypatch
+):
+    """For example, two requests call run_job() while an error email is being sent for one."""
     monkeypatch.setattr(output, "_MIN_FLUSH_SECONDS", 0.01)
     monkeypatch.setattr(output, "_LAST_WORDS_SECONDS", DEADLINE)
     with handler(blocker), output.deferred():

@@ -1,4 +1,4 @@
-"""A pool of psycopg: it is for tasks and callers; workers have connections of their own."""
+"""Tests with a psycopg pool. Tasks and callers use it; the worker's own queries don't."""
 
 import contextlib
 import json
@@ -23,14 +23,14 @@ from tests.support.helpers import together
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def alone(call):
-    """Call it in a thread of its own, which has connections of its own."""
+def call_in_thread(call):
+    """Call the function in a new thread, which has its own database connections."""
     [answer] = together(1, lambda _: call())
     return answer
 
 
 @pytest.fixture(autouse=True)
-def on_postgres():
+def require_psycopg_pool():
     if connection.vendor != "postgresql":
         pytest.skip("PostgreSQL has pools")
     pytest.importorskip("psycopg_pool")
@@ -38,96 +38,98 @@ def on_postgres():
 
 @pytest.fixture
 def pooled(monkeypatch):
-    """This process with a pool of one connection, closed at the end."""
+    """Configure a pool of one connection, and close the pool after the test."""
     monkeypatch.setattr(connections_module, "_guarding", False)
-    given = connections["default"].settings_dict
-    given = {
-        **given,
+    db_settings = connections["default"].settings_dict
+    db_settings = {
+        **db_settings,
         "OPTIONS": {"pool": {"min_size": 1, "max_size": 1, "timeout": 60}},
     }
-    with mock.patch.dict(connections.settings, {"default": given}):
+    with mock.patch.dict(connections.settings, {"default": db_settings}):
         yield
-        alone(lambda: connections["default"].close_pool())
+        call_in_thread(lambda: connections["default"].close_pool())
 
 
-def test_threads_dispatch_through_a_pool_of_one(pooled):
-    """Each waits for the connection, and gives it back."""
+def test_threads_dispatch_through_single_connection_pool(pooled):
+    """Each thread waits for the connection and then returns it to the pool."""
 
     def dispatch(number):
         _, outcome = tasks.add.using(dedup=f"{number % 4}").dispatch(number, 1)
         connections["default"].close()
         return outcome.value
 
-    told = together(8, dispatch)
-    assert sorted(told) == ["added"] * 4 + ["skipped"] * 4
+    outcomes = together(8, dispatch)
+    assert sorted(outcomes) == ["added"] * 4 + ["skipped"] * 4
 
 
-def test_a_worker_s_own_connection_takes_no_slot(pooled):
-    """It is kept for ever, and gets what belongs to it back."""
+def test_worker_connection_bypasses_pool(pooled):
+    """The worker holds its connection indefinitely. Its session settings can be restored."""
 
     def own():
-        mine = connections["default"]
-        with mine.cursor() as cursor:
+        worker_connection = connections["default"]
+        with worker_connection.cursor() as cursor:
             cursor.execute("SELECT 1")
-        with TimeLimit("default"), mine.cursor() as cursor:
+        with TimeLimit("default"), worker_connection.cursor() as cursor:
             cursor.execute("SHOW lock_timeout")
             assert cursor.fetchone() != ("0",)
-        # The only slot is free meanwhile.
-        assert alone(count) == 0
+        # The pool's only connection is still available.
+        assert call_in_thread(count) == 0
         statement_timeout.lift_time_limit("default")
-        with mine.cursor() as cursor:
+        with worker_connection.cursor() as cursor:
             cursor.execute("SHOW lock_timeout")
             assert cursor.fetchone() == ("0",)
-        mine.close()
-        return alone(count)
+        worker_connection.close()
+        return call_in_thread(count)
 
     def count():
         found = Job.objects.count()
         connections["default"].close()
         return found
 
-    assert alone(own) == 0
+    assert call_in_thread(own) == 0
 
 
-def session():
-    """Return the id of the server's process that this thread is connected to."""
+def backend_pid():
+    """Return the PostgreSQL backend PID of this thread's connection."""
     with connections["default"].cursor() as cursor:
         cursor.execute("SELECT PG_BACKEND_PID()")
         return cursor.fetchone()[0]
 
 
-def run(task):
-    """Call it as a worker does with a task, in a thread of its own."""
+def run_as_task(task):
+    """Call the task in a new thread, managing its connections as a worker does."""
 
     def work():
         keep_connections()
-        with JobConnections() as mine:
-            return task(mine)
+        with JobConnections() as job_connections:
+            return task(job_connections)
 
-    return alone(work)
-
-
-def interrupted(mine):
-    mine.distrust()
-    return session()
+    return call_in_thread(work)
 
 
-def leaving_a_transaction(_):
-    found = session()
+def interrupted_task(job_connections):
+    job_connections.distrust()
+    return backend_pid()
+
+
+def task_leaving_open_transaction(_):
+    pid = backend_pid()
     with connections["default"].cursor() as cursor:
         cursor.execute("SET lock_timeout = 7")
         cursor.execute("BEGIN")
-    return found
+    return pid
 
 
-@pytest.mark.parametrize("task", [interrupted, leaving_a_transaction])
-def test_what_a_run_may_have_spoilt_is_replaced(pooled, task):
-    """In the pool's own count as well, or each would take a slot for good."""
-    assert run(task) != run(task) != run(lambda _: session())
+@pytest.mark.parametrize("task", [interrupted_task, task_leaving_open_transaction])
+def test_possibly_corrupted_connection_is_replaced(pooled, task):
+    """The pool must be notified too, or each discarded connection would shrink it for good."""
+    assert (
+        run_as_task(task) != run_as_task(task) != run_as_task(lambda _: backend_pid())
+    )
 
 
 def session_state():
-    """Return the state of the pool's connection, and return the connection to the pool."""
+    """Return the pooled connection's session state, then release the connection."""
     with connections["default"].cursor() as cursor:
         cursor.execute(
             "SELECT PG_BACKEND_PID(), CURRENT_USER, CURRENT_SETTING('TimeZone'), "
@@ -139,15 +141,15 @@ def session_state():
 
 
 @pytest.mark.parametrize("closes", [False, True])
-def test_a_session_is_reset_before_it_returns_to_the_pool(pooled, closes, monkeypatch):
-    """Even if the task returns it by close(), while other jobs are waiting for it."""
-    # With "assume_role" itself, Django waits for the pool while the pool waits for Django.
+def test_session_is_reset_before_returning_to_pool(pooled, closes, monkeypatch):
+    """This holds even if the task calls close() while other jobs wait for the connection."""
+    # The real "assume_role" option would make Django and the pool wait for each other.
     monkeypatch.setattr(
         type(connections["default"]),
         "_configure_role",
         lambda _, driver: driver.execute("SET ROLE pg_monitor"),
     )
-    before = alone(session_state)
+    before = call_in_thread(session_state)
     assert before[1:] == ("pg_monitor", "UTC", None)
 
     def task(_):
@@ -155,35 +157,35 @@ def test_a_session_is_reset_before_it_returns_to_the_pool(pooled, closes, monkey
             cursor.execute("SET app.tenant = 7; SET ROLE NONE; SET TIME ZONE 'Japan'")
         if closes:
             connections["default"].close()
-            assert alone(session_state) == before
+            assert call_in_thread(session_state) == before
 
-    run(task)
-    assert alone(session_state) == before
+    run_as_task(task)
+    assert call_in_thread(session_state) == before
 
 
 @pytest.mark.parametrize("can_reset", [True, False])
-def test_a_session_that_another_thread_returned_is_reset_for_a_job(
+def test_session_returned_by_other_thread_is_reset_for_job(
     pooled, monkeypatch, can_reset
 ):
-    """Such as a thread of an earlier task, or a request beside an in-process worker."""
+    """The thread may belong to an earlier task, or to a request beside an in-process worker."""
     monkeypatch.setattr(session_reset, "is_own_session", lambda *_: can_reset)
 
     def set_tenant():
         with connections["default"].cursor() as cursor:
             cursor.execute("SET app.tenant = 7")
-        pid = session()
+        pid = backend_pid()
         connections["default"].set_autocommit(False)
         connections["default"].close()
         return pid
 
-    used = run(lambda _: alone(set_tenant))
-    pid, *_, tenant = run(lambda _: session_state())
+    used = run_as_task(lambda _: call_in_thread(set_tenant))
+    pid, *_, tenant = run_as_task(lambda _: session_state())
     assert tenant is None
     assert (pid == used) is can_reset
 
 
-def test_a_connection_closed_in_a_raw_transaction_is_replaced(pooled):
-    """The pool's rollback would undo a reset."""
+def test_connection_closed_in_raw_transaction_is_replaced(pooled):
+    """A reset wouldn't work, because the pool's rollback would undo it."""
 
     def task(_):
         with connections["default"].cursor() as cursor:
@@ -191,61 +193,61 @@ def test_a_connection_closed_in_a_raw_transaction_is_replaced(pooled):
             cursor.execute("BEGIN")
         connections["default"].close()
 
-    run(task)
-    assert alone(session_state)[-1] is None
+    run_as_task(task)
+    assert call_in_thread(session_state)[-1] is None
 
 
-def test_a_connection_that_was_cut_in_the_pool_fails_no_task(pooled, monkeypatch):
-    """As all are when the server starts anew."""
+def test_terminated_pooled_connection_does_not_fail_task(pooled, monkeypatch):
+    """A server restart terminates all pooled connections in this way."""
     monkeypatch.setattr(sessions, "IDLE", 0)
-    cut = run(lambda _: session())
+    cut = run_as_task(lambda _: backend_pid())
     with connection.cursor() as cursor:
         cursor.execute("SELECT PG_TERMINATE_BACKEND(%s, 60000)", [cut])
-    assert run(lambda _: session()) != cut
+    assert run_as_task(lambda _: backend_pid()) != cut
 
 
-def test_after_an_outage_the_pool_has_new_connections(pooled):
-    """The old ones may work, and lead to a server that a replica has replaced."""
-    before = run(lambda _: session())
-    assert run(lambda _: session()) == before
+def test_pool_connections_are_replaced_after_outage(pooled):
+    """Old connections may still work but point to the former primary after a failover."""
+    before = run_as_task(lambda _: backend_pid())
+    assert run_as_task(lambda _: backend_pid()) == before
     DatabaseReach("default").lose()
-    assert run(lambda _: session()) != before
+    assert run_as_task(lambda _: backend_pid()) != before
 
 
-def test_a_look_whether_the_database_is_back_takes_no_slot(pooled):
+def test_connectivity_check_does_not_hold_pool_connection(pooled):
     def look():
         db.try_to_connect("default")
         return Job.objects.count()
 
-    assert run(lambda _: look()) == run(lambda _: look()) == 0
+    assert run_as_task(lambda _: look()) == run_as_task(lambda _: look()) == 0
 
 
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
-def test_a_task_that_forks_shares_no_pool(pooled):
-    """What waits in it for the next task would be the copy's as well."""
+def test_forked_task_does_not_share_pool(pooled):
+    """Otherwise the parent and the forked child would share the pool's idle connections."""
 
     def task(_):
-        mine = session()
+        parent_pid = backend_pid()
         connections["default"].close()
         reader, writer = os.pipe()
         if (pid := os.fork()) == 0:
             with contextlib.suppress(BaseException):
-                os.write(writer, str(session()).encode())
+                os.write(writer, str(backend_pid()).encode())
                 connections["default"].close_pool()
             os._exit(0)
         os.waitpid(pid, 0)
         os.close(writer)
-        with open(reader) as found:
-            return mine, int(found.read() or 0), session()
+        with open(reader) as pipe:
+            return parent_pid, int(pipe.read() or 0), backend_pid()
 
-    before, copy, after = run(task)
+    before, copy, after = run_as_task(task)
     assert before == after
     assert copy not in (0, before)
 
 
 @pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
-def test_a_worker_with_a_pool_smaller_than_its_threads(worker_process, mode):
-    """Its jobs wait for each other's connections; nothing else waits for them."""
+def test_worker_with_pool_smaller_than_thread_count(worker_process, mode):
+    """Jobs wait for a pooled connection, but the worker's own queries don't."""
     Job.objects.dispatch_many(
         [tasks.record_effect.spec(f"effect {number}") for number in range(20)]
     )

@@ -1,4 +1,4 @@
-"""jobs.predecessors: a follower gets each stored result, or an error that says why not."""
+"""A follower gets each predecessor's result, or an error saying why it wasn't stored."""
 
 from decimal import Decimal
 
@@ -26,16 +26,16 @@ def collect():
         yield task
 
 
-def returning(value, **options):
+def task_returning(value, **options):
     return temporary_task(lambda secret="": value, name="tests.returning", **options)
 
 
-@pytest.mark.parametrize("value, got", [((3, ("a",)), [3, ["a"]]), (None, None)])
-def test_a_tuple_is_a_list_and_none_is_a_result(collect, value, got):
-    with returning(value) as task:
+@pytest.mark.parametrize("value, expected", [((3, ("a",)), [3, ["a"]]), (None, None)])
+def test_tuple_result_becomes_list_and_none_is_kept(collect, value, expected):
+    with task_returning(value) as task:
         follower, _ = collect.using(after=task.dispatch()).dispatch()
         run_jobs()
-    assert follower.wait(0) == [got]
+    assert follower.wait(0) == [expected]
 
 
 @pytest.mark.parametrize("by_group", [False, True])
@@ -45,8 +45,10 @@ def test_a_tuple_is_a_list_and_none_is_a_result(collect, value, got):
     [({"sum": Decimal(1)}, "result.sum is of type Decimal"), ("x" * 2**21, "longer")],
     ids=["not JSON", "too large"],
 )
-def test_a_dropped_result_raises(collect, value, cause, even_if_failed, by_group):
-    with returning(value) as task:
+def test_reading_unstored_result_raises(
+    collect, value, cause, even_if_failed, by_group
+):
+    with task_returning(value) as task:
         job, _ = task.using(group="g").dispatch()
         after = Group("g") if by_group else job
         reader, _ = collect.using(after=after, even_if_failed=even_if_failed).dispatch()
@@ -59,8 +61,8 @@ def test_a_dropped_result_raises(collect, value, cause, even_if_failed, by_group
     assert cause in error["message"]
 
 
-def test_the_cause_is_stored_without_redacted_arguments():
-    with returning({"hunter2": Decimal(1)}, redact=["secret"]) as task:
+def test_result_not_stored_reason_is_redacted():
+    with task_returning({"hunter2": Decimal(1)}, redact=["secret"]) as task:
         job, _ = task.dispatch("hunter2")
         run_jobs()
     [event] = events.read(row(job)["events"])
@@ -69,7 +71,7 @@ def test_the_cause_is_stored_without_redacted_arguments():
     assert "hunter2" not in event["reason"]
 
 
-def test_the_cause_is_that_of_the_current_round():
+def test_result_not_stored_reason_is_from_current_round():
     job, _ = add.dispatch(1, 2)
     follower, _ = add.using(after=job, delay=600).dispatch(3, 4)
 
@@ -87,7 +89,7 @@ def test_the_cause_is_that_of_the_current_round():
     assert predecessors(Job.objects.all(), follower.pk)[0].result is None
 
 
-def test_a_result_that_another_program_broke_raises():
+def test_corrupt_stored_result_raises():
     job, _ = add.dispatch(1, 2)
     follower, _ = add.using(after=job).dispatch(3, 4)
     run_jobs()
@@ -97,7 +99,7 @@ def test_a_result_that_another_program_broke_raises():
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_a_step_returns_a_list_for_a_tuple_in_every_run(is_async):
+def test_step_returns_tuple_as_list_in_every_run(is_async):
     seen = []
 
     def work(context):

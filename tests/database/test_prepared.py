@@ -1,4 +1,4 @@
-"""PostgreSQL prepares polls and claims, on a worker's own connection only."""
+"""On PostgreSQL, polls and claims are prepared, but only on a worker's own connection."""
 
 from contextlib import nullcontext
 from unittest import mock
@@ -23,49 +23,49 @@ pytestmark = [
 ]
 
 
-def looked(times, queues=None, block=TimeLimit):
-    """Look for jobs so often in a session; return the last lanes and what it keeps."""
+def poll_repeatedly(times, queues=None, block=TimeLimit):
+    """Poll `times` times in one session. Return the last result and the prepared SQL."""
 
-    def look():
+    def poll():
         with block("default"):
             for _ in range(times):
-                found = db.lanes(Job.objects.using("default"), queues)
+                lanes = db.lanes(Job.objects.using("default"), queues)
             with connections["default"].cursor() as cursor:
                 cursor.execute("SELECT statement FROM pg_prepared_statements")
-                return found, [sql for (sql,) in cursor.fetchall()]
+                return lanes, [sql for (sql,) in cursor.fetchall()]
 
-    with in_thread(look) as looks:
-        return looks.result()
+    with in_thread(poll) as thread:
+        return thread.result()
 
 
-def test_a_worker_has_its_look_kept():
+def test_worker_prepares_poll_query():
     JobFactory(queue="a%s", priority=-3)
     for queues in (None, ["b", "a%s"]):
-        found, statements = looked(5, queues)
-        assert [(lane.queue, lane.priority) for lane in found] == [("a%s", -3)]
+        lanes, statements = poll_repeatedly(5, queues)
+        assert [(lane.queue, lane.priority) for lane in lanes] == [("a%s", -3)]
         [statement] = statements
         assert "WITH RECURSIVE lanes" in statement
 
 
-def test_a_look_at_named_queues_is_not_planned_each_time():
-    def look():
+def test_poll_of_named_queues_uses_generic_plan():
+    def poll():
         with TimeLimit("default"), connection.cursor() as cursor:
             for _ in range(10):
                 db.lanes(Job.objects.all(), ["a"])
             cursor.execute("SELECT SUM(generic_plans) FROM pg_prepared_statements")
             return cursor.fetchone()[0]
 
-    with in_thread(look) as reused:
+    with in_thread(poll) as reused:
         assert reused.result() > 0
 
 
-def test_a_plan_for_a_small_table_is_made_anew_once_it_takes_long(monkeypatch):
-    """It would go on reading every row until the table is analyzed, by autovacuum or by hand."""
+def test_slow_plan_from_small_table_is_discarded(monkeypatch):
+    """Otherwise the query would keep scanning the whole table until the next ANALYZE."""
     monkeypatch.setattr(prepared, "_SLOW_SECONDS", 0)
     monkeypatch.setattr(prepared, "_DISCARD_INTERVAL", 0)
     JobFactory()
 
-    def look():
+    def poll():
         with TimeLimit("default"), connections["default"].cursor() as cursor:
 
             def way():
@@ -82,15 +82,15 @@ def test_a_plan_for_a_small_table_is_made_anew_once_it_takes_long(monkeypatch):
             Job.objects.dispatch_many(add.spec(1, 2) for _ in range(1000))
             return small, way()
 
-    with in_thread(look) as looks:
-        small, grown = looks.result()
+    with in_thread(poll) as thread:
+        small, grown = thread.result()
     assert "Seq Scan on leasequeue_job" in small
     assert "Seq Scan on leasequeue_job" not in grown
 
 
 @pytest.fixture
-def altered():
-    """Returns what has a migration alter the type of a column that statements return."""
+def alter_queue_column():
+    """Yield a function that alters the type of a column that prepared statements return."""
 
     def alter(length):
         with connections["default"].cursor() as cursor:
@@ -105,36 +105,36 @@ def altered():
     alter(100)
 
 
-def test_over_a_slow_line_no_more_is_sent(monkeypatch):
-    """What always takes long is not planned anew each time."""
+def test_plans_are_not_discarded_repeatedly_on_slow_network(monkeypatch):
+    """A statement that is always slow isn't replanned on every execution."""
     monkeypatch.setattr(prepared, "_SLOW_SECONDS", 0)
 
-    def look():
+    def poll():
         with TimeLimit("default"):
             for _ in range(5):
                 db.lanes(Job.objects.using("default"))
 
-    with mock.patch("psycopg.Connection.execute") as sent, in_thread(look):
+    with mock.patch("psycopg.Connection.execute") as sent, in_thread(poll):
         pass
     sent.assert_called_once_with("DISCARD PLANS")
 
 
-def test_a_look_goes_on_after_a_column_was_altered(altered):
+def test_poll_works_after_column_type_change(alter_queue_column):
     JobFactory(queue="a")
 
-    def look():
+    def poll():
         with TimeLimit("default"):
             for _ in range(5):
                 [_] = db.lanes(Job.objects.using("default"))
-            altered()
+            alter_queue_column()
             [_] = db.lanes(Job.objects.using("default"))
 
-    with in_thread(look) as looks:
-        looks.result()
+    with in_thread(poll) as thread:
+        thread.result()
 
 
-def test_a_claim_is_kept_until_a_column_is_altered(altered):
-    """Then it fails once; the worker tries again."""
+def test_prepared_claim_fails_once_after_column_type_change(alter_queue_column):
+    """The next claim succeeds, so the worker only has to retry."""
     JobFactory.create_batch(6)
 
     def work():
@@ -142,47 +142,47 @@ def test_a_claim_is_kept_until_a_column_is_altered(altered):
             for _ in range(5):
                 claim(1)
             cursor.execute("SELECT statement FROM pg_prepared_statements")
-            kept = [sql for (sql,) in cursor.fetchall()]
-            altered()
+            prepared_sql = [sql for (sql,) in cursor.fetchall()]
+            alter_queue_column()
             with pytest.raises(NotSupportedError):
                 claim(1)
-            return kept, claim(1)
+            return prepared_sql, claim(1)
 
-    with in_thread(work) as works:
-        kept, jobs = works.result()
-    assert any(sql.startswith("UPDATE") for sql in kept)
+    with in_thread(work) as thread:
+        prepared_sql, jobs = thread.result()
+    assert any(sql.startswith("UPDATE") for sql in prepared_sql)
     assert len(jobs) == 1
 
 
-def test_a_look_goes_on_in_a_new_session():
-    """What was kept in the last one went with it."""
+def test_poll_works_after_reconnect():
+    """Prepared statements are lost when their session ends."""
     JobFactory()
 
-    def look():
+    def poll():
         for _ in range(2):
             with TimeLimit("default"):
                 [_] = db.lanes(Job.objects.using("default"))
             connections["default"].close()
 
-    with in_thread(look) as looks:
-        looks.result()
+    with in_thread(poll) as thread:
+        thread.result()
 
 
-def test_a_shared_session_keeps_nothing(monkeypatch):
-    """Behind a pooler, of which Django's own setting tells or its process ids do."""
+def test_nothing_is_prepared_behind_pooler(monkeypatch):
+    """A pooler is detected from the backend PID or from DISABLE_SERVER_SIDE_CURSORS."""
     with mock.patch("psycopg.ConnectionInfo.backend_pid", 1):
-        assert looked(5) == ([], [])
+        assert poll_repeatedly(5) == ([], [])
     shared = connections.settings["default"]
     monkeypatch.setitem(shared, "DISABLE_SERVER_SIDE_CURSORS", True)
-    assert looked(5) == ([], [])
+    assert poll_repeatedly(5) == ([], [])
 
 
-def test_a_projects_own_session_keeps_nothing():
-    assert looked(5, block=nullcontext) == ([], [])
+def test_nothing_is_prepared_on_project_connection():
+    assert poll_repeatedly(5, block=nullcontext) == ([], [])
 
 
-def test_project_with_prepare_threshold_keeps_its_own_cursor():
-    """Django's default cursor prepares nothing, whatever the threshold is."""
+def test_prepare_threshold_does_not_change_project_cursor():
+    """Django's default cursor prepares nothing, regardless of prepare_threshold."""
     with connected_with(prepare_threshold=0), connection.cursor() as cursor:
         for _ in range(5):
             db.lanes(Job.objects.all())
@@ -190,13 +190,13 @@ def test_project_with_prepare_threshold_keeps_its_own_cursor():
         assert [sql for (sql,) in cursor.fetchall() if "lanes" in sql] == []
 
 
-def test_wrapper_may_prepend_a_statement_on_a_workers_connection():
-    """A project may install its wrapper on every connection, or call run_job() under one."""
+def test_execute_wrapper_may_prepend_statement_on_worker_connection():
+    """A project may install a wrapper on every connection, or call run_job() inside one."""
     job = JobFactory()
 
     def work():
         with connection.execute_wrapper(prepend_statement), TimeLimit("default"):
             return claim(1)
 
-    with in_thread(work) as works:
-        assert [one.id for one in works.result()] == [job.pk]
+    with in_thread(work) as thread:
+        assert [one.id for one in thread.result()] == [job.pk]

@@ -1,4 +1,4 @@
-"""What a running task says of its progress: guarded, throttled, seen at once."""
+"""Tests that progress writes require the lease, are throttled and are visible during the run."""
 
 import signal
 import uuid
@@ -38,7 +38,7 @@ def writer(monkeypatch):
     made.close(60)
 
 
-def test_it_is_stored(run, writer):
+def test_progress_is_stored(run, writer):
     writer.put(run, '{"done":1}')
     eventually(lambda: row(run.job)["progress"] == {"done": 1})
     writer.put(run, '{"done":2}')
@@ -46,7 +46,7 @@ def test_it_is_stored(run, writer):
     assert not run.context.lease_lost
 
 
-def test_the_newest_word_is_written_and_those_between_are_not(run, monkeypatch):
+def test_progress_writes_are_throttled(run, monkeypatch):
     monkeypatch.setattr(progress_writer, "_EVERY", 3600)
     written, real = [], type(Job.objects.all()).progress
 
@@ -65,8 +65,8 @@ def test_the_newest_word_is_written_and_those_between_are_not(run, monkeypatch):
 
 
 @pytest.mark.parametrize("atomic", [False, True])
-def test_that_of_a_job_that_has_ended_is_its_last_word(transactional_db, atomic):
-    """However quickly one word followed the other."""
+def test_finished_job_has_its_last_reported_progress(transactional_db, atomic):
+    """The last value is stored however quickly the task reports progress."""
 
     def count(context):
         for done in range(1, 31):
@@ -81,19 +81,19 @@ def test_that_of_a_job_that_has_ended_is_its_last_word(transactional_db, atomic)
     assert row(job)["progress"] == {"done": 30, "total": 30, "text": ""}
 
 
-def test_a_run_that_lost_its_lease_is_told(run, writer):
+def test_progress_write_detects_lost_lease(run, writer):
     Job.objects.filter(pk=run.job.id).update(processing_token=uuid.uuid4(), claims=2)
     writer.put(run, "1")
     eventually(lambda: run.context.lease_lost)
     assert row(run.job)["progress"] is None
 
 
-def test_a_run_whose_lease_is_past_but_its_own_is_not_told(run, writer, monkeypatch):
-    """Its own transaction may keep that from being renewed, and renews it at its end."""
-    asked, real = [], JobQuerySet.progress
+def test_expired_but_unclaimed_lease_is_not_reported_as_lost(run, writer, monkeypatch):
+    """The task's own transaction may block the renewal, and it renews the lease when it ends."""
+    attempted, real = [], JobQuerySet.progress
 
     def progress(self, job, text):
-        asked.append(text)
+        attempted.append(text)
         return real(self, job, text)
 
     monkeypatch.setattr(JobQuerySet, "progress", progress)
@@ -101,14 +101,14 @@ def test_a_run_whose_lease_is_past_but_its_own_is_not_told(run, writer, monkeypa
     for text in (
         "1",
         "2",
-    ):  # once the second is asked for, the first has had its answer
+    ):  # Once the second write starts, the result of the first has been handled.
         writer.put(run, text)
-        eventually(lambda text=text: text in asked)
+        eventually(lambda text=text: text in attempted)
     assert not run.context.lease_lost
     assert run.job.unstored_progress == "2"
 
 
-def test_of_a_run_that_has_ended_nothing_is_written(run, writer):
+def test_progress_of_closed_run_is_not_written(run, writer):
     run.closed = True
     writer.put(run, "1")
     writer.close(60)
@@ -116,7 +116,7 @@ def test_of_a_run_that_has_ended_nothing_is_written(run, writer):
     assert not run.context.lease_lost
 
 
-def test_a_failure_is_no_matter(run, writer, monkeypatch):
+def test_writer_continues_after_failed_write(run, writer, monkeypatch):
     real, errors = type(Job.objects.all()).progress, [connection_lost()]
 
     def progress(self, job, text):
@@ -133,18 +133,18 @@ def test_a_failure_is_no_matter(run, writer, monkeypatch):
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.parametrize("name", TASKS)
-def test_it_is_seen_while_the_task_runs(worker_process, announcement, name):
-    """Of an atomic task too, whose own writes no other connection sees yet."""
+def test_progress_is_visible_while_the_task_runs(worker_process, announcement, name):
+    """This includes atomic tasks, whose own writes aren't visible to other connections yet."""
     if "atomically" in name and connection.vendor == "sqlite":
         pytest.skip("nothing can be written beside it")
     with with_worker_tasks():
         job = getattr(worker_tasks, name).dispatch(announcement.path).job
     process = worker_process(settings=SETTINGS)
     announcement.wait()
-    told = {"done": 50, "total": 100, "text": "half"}
-    eventually(lambda: row(job)["progress"] == told)
+    expected = {"done": 50, "total": 100, "text": "half"}
+    eventually(lambda: row(job)["progress"] == expected)
     announcement.release()
     eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
-    assert row(job)["progress"] == told
+    assert row(job)["progress"] == expected
     process.send(signal.SIGTERM)
     assert process.wait() == 0

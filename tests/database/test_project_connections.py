@@ -26,7 +26,7 @@ on_postgres = pytest.mark.skipif(
 
 
 @pytest.fixture(autouse=True)
-def tasks_of_the_tour(settings):
+def register_tour_tasks(settings):
     settings.LEASEQUEUE = {"TASK_MODULES": ["tests.support.tour"]}
 
 
@@ -38,22 +38,23 @@ def query(sql, params=None):
 
 @contextlib.contextmanager
 def driver_statements():
-    """Yield the list of the statements that reach the driver, however they are sent."""
+    """Yield a list that collects every statement that reaches the database driver."""
     seen = []
     if connection.vendor == "sqlite":
         connection.connection.set_trace_callback(seen.append)
         yield seen
         connection.close()
-        # Django commits through the driver. The trace also shows virtual tables' statements.
+        # Ignore COMMIT, which Django sends directly through the driver, and the
+        # internal statements of virtual tables, which the trace shows as comments.
         seen[:] = [sql for sql in seen if not sql.startswith(("COMMIT", "--"))]
         return
     is_postgres = connection.vendor == "postgresql"
     driver = connection.Database
     base = driver.Cursor if is_postgres else driver.cursors.BaseCursor
-    execute, usual = base.execute, type(connection.connection.cursor())
+    execute, cursor_class = base.execute, type(connection.connection.cursor())
 
     def record(cursor, sql, *args, **kwargs):
-        assert type(cursor) is usual
+        assert type(cursor) is cursor_class
         assert not (is_postgres and cursor.connection.pgconn.pipeline_status)
         seen.append(sql)
         return execute(cursor, sql, *args, **kwargs)
@@ -73,13 +74,13 @@ def test_wrapper_sees_every_statement_that_reaches_the_driver(admin_client):
         Job.objects.all().cancel()
         Job.objects.all().remove()
         tour.use_the_admin(admin_client)
-    if connection.vendor == "sqlite":  # its trace has the values filled in
+    if connection.vendor == "sqlite":  # its trace inlines the parameters
         sent, seen = ([sql.split()[0] for sql in each] for each in (sent, seen))
     assert sent == seen
 
 
-def test_driver_gets_the_configured_cursor_without_wrappers():
-    """A tracer that instruments the driver must see, and time, each INSERT."""
+def test_configured_cursor_is_used_without_wrappers():
+    """A tracer that instruments the driver must be able to see and time each INSERT."""
     connection.ensure_connection()
     with (
         mock.patch.object(connections["default"], "execute_wrappers", []),
@@ -132,17 +133,17 @@ def test_server_side_binding(admin_client, threshold):
         ),
     ],
 )
-def test_only_djangos_options_prepare_dispatches(options, prepared):
+def test_dispatch_is_only_prepared_if_django_options_enable_it(options, prepared):
     with connected_with(**options):
         for number in range(10):
             add.using(dedup=str(number)).dispatch(1, 2)
             add.using(dedup="0").dispatch(1, 2)
-        found = query("SELECT statement FROM pg_prepared_statements")
-    assert sorted({sql.split()[0] for (sql,) in found}) == prepared
+        rows = query("SELECT statement FROM pg_prepared_statements")
+    assert sorted({sql.split()[0] for (sql,) in rows}) == prepared
 
 
 @pytest.mark.skipif(connection.vendor != "mysql", reason="other drivers need no probe")
-def test_open_transaction_keeps_the_isolation_level_of_the_session():
+def test_open_transaction_check_preserves_isolation_level():
     level = "SET SESSION TRANSACTION ISOLATION LEVEL READ UNCOMMITTED"
     with connected_with(isolation_level=None, init_command=level):
         connection.ensure_connection()
@@ -152,7 +153,7 @@ def test_open_transaction_keeps_the_isolation_level_of_the_session():
             cursor.execute("BEGIN")
             cursor.execute("DELETE FROM leasequeue_job WHERE id = %s", [job.pk])
             assert not open_transaction(connection)
-            # Only this level sees the uncommitted delete.
+            # Only READ UNCOMMITTED sees the other connection's uncommitted DELETE.
             assert not Job.objects.exists()
 
 
@@ -171,14 +172,14 @@ def table_role():
 
 
 @on_postgres
-def test_role_with_privileges_on_the_tables_alone(admin_client, table_role):
+def test_role_without_sequence_privileges(admin_client, table_role):
     assert db.reserve_ids(Job.objects.all(), 1) is None
     tour.take(admin_client)
 
 
 @on_postgres
-def test_ids_come_from_the_sequence_if_the_role_may_use_it():
-    """That saves inserting the batch twice."""
+def test_ids_are_reserved_from_sequence_if_permitted():
+    """Reserving the ids avoids inserting the batch twice."""
     with statements() as sent:
         Job.objects.dispatch_many(add.using(dedup=key).spec(1, 2) for key in "ba")
     assert sum(sql.startswith("INSERT") for sql in sent) == 1

@@ -1,4 +1,4 @@
-"""The answer to a scrape, and the alert rules and the dashboard of the docs."""
+"""Tests for the Prometheus metrics, and the alert rules and dashboard in the docs."""
 
 import json
 import re
@@ -21,14 +21,14 @@ from tests.support.helpers import failing
 from tests.support.processes import ROOT
 from tests.support.scheduling import a_schedule
 
-PAGE = (ROOT / "docs/monitoring.md").read_text()
+MONITORING_PAGE = (ROOT / "docs/monitoring.md").read_text()
 ALERTS = (ROOT / "docs/monitoring/alerts.yml").read_text()
 DASHBOARD = (ROOT / "docs/monitoring/grafana.json").read_text()
 TOKEN = "t" * 16
-SCRAPER = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,*/*;q=0.1"
+PROMETHEUS_ACCEPT_HEADER = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,*/*;q=0.1"
 
 
-def scrape(accept=SCRAPER, url="/", token=TOKEN):
+def scrape(accept=PROMETHEUS_ACCEPT_HEADER, url="/", token=TOKEN):
     headers = {"Accept": accept, "Authorization": f"Bearer {token}"}
     return MetricsView.as_view(token=TOKEN)(RequestFactory().get(url, headers=headers))
 
@@ -48,11 +48,11 @@ def text():
     return scrape().content.decode()
 
 
-def test_values(text):
-    found = {
-        (one.name.removeprefix("leasequeue_"), *one.labels.values()): one.value
+def test_metric_values(text):
+    samples = {
+        (sample.name.removeprefix("leasequeue_"), *sample.labels.values()): sample.value
         for family in text_string_to_metric_families(text)
-        for one in family.samples
+        for sample in family.samples
     }
     expected = {
         ("ready_jobs", "default"): 1,
@@ -67,21 +67,21 @@ def test_values(text):
         ("live_workers",): 1,
         ("late_schedules",): 1,
     }
-    assert {key: found[key] for key in expected} == expected
-    assert found["oldest_ready_seconds", "default"] > 0
+    assert {key: samples[key] for key in expected} == expected
+    assert samples["oldest_ready_seconds", "default"] > 0
 
 
-def test_the_format_is_the_one_asked_for():
+def test_response_format_follows_accept_header():
     for accept in ("*/*", "application/json, text/plain, */*"):
         assert scrape(accept)["Content-Type"] == "application/json"
-    for answer in (
+    for response in (
         scrape("text/plain; version=0.0.4"),
         scrape("*/*", "/?format=prometheus"),
     ):
-        assert answer.content.startswith(b"# HELP")
+        assert response.content.startswith(b"# HELP")
 
 
-def test_scrapes_that_fail(monkeypatch):
+def test_scrape_error_responses(monkeypatch):
     assert scrape(token="wrong").status_code == 403
     with failing(OperationalError("away")):
         assert scrape().status_code == 503
@@ -90,22 +90,22 @@ def test_scrapes_that_fail(monkeypatch):
     assert b"django-leasequeue[prometheus]" in scrape().content
 
 
-def test_the_docs_name_the_metrics_that_exist(text):
-    listed = re.findall(r"^- `(leasequeue_\w+)`", PAGE, re.M)
+def test_documented_metrics_match_exported_metrics(text):
+    listed = re.findall(r"^- `(leasequeue_\w+)`", MONITORING_PAGE, re.M)
     assert sorted(listed) == sorted(re.findall(r"^# TYPE (\w+)", text, re.M))
     names = re.compile(r"leasequeue_\w+")
     assert {*names.findall(ALERTS + DASHBOARD)} <= {*names.findall(text)}
 
 
 @pytest.mark.skipif(not promtool(), reason="No promtool here; --matrix installs it")
-def test_promtool_takes_metrics_config_rules_and_queries(text, tmp_path):
+def test_promtool_accepts_metrics_config_rules_and_queries(text, tmp_path):
     panels = json.loads(DASHBOARD.replace("$__rate_interval", "5m"))["panels"]
     rules = [
-        {"record": f"panel{one['id']}", "expr": one["targets"][0]["expr"]}
-        for one in panels
+        {"record": f"panel{panel['id']}", "expr": panel["targets"][0]["expr"]}
+        for panel in panels
     ]
     files = {
-        "prometheus.yml": documents.blocks("yaml", PAGE)[0],
+        "prometheus.yml": documents.blocks("yaml", MONITORING_PAGE)[0],
         "alerts.yml": ALERTS,
         "queue_token": TOKEN,
         "panels.yml": json.dumps({"groups": [{"name": "panels", "rules": rules}]}),
@@ -117,8 +117,8 @@ def test_promtool_takes_metrics_config_rules_and_queries(text, tmp_path):
         subprocess.run(command, input=text, text=True, cwd=tmp_path, check=True)
 
 
-def test_grafana_knows_each_key_of_the_dashboard():
-    """Grafana generates these models from its schema. They drop the keys that it lacks."""
+def test_dashboard_matches_grafana_schema():
+    """The SDK's models are generated from Grafana's schema and drop unknown keys."""
     pytest.importorskip(
         "grafana_foundation_sdk", reason="Comes with the `deployment` extra"
     )

@@ -1,4 +1,4 @@
-"""The pruner: turns at its duty, and a thread that nothing ends but its worker."""
+"""Tests for the worker's pruner thread and the lease that lets one worker prune."""
 
 import logging
 import threading
@@ -24,44 +24,44 @@ pytestmark = pytest.mark.django_db(transaction=True)
 DAY = 24 * 3600
 
 
-def turn(holder, lease=60.0):
+def prune_lease(holder, lease=60.0):
     return DutyLease("prune", holder, "default", lease)
 
 
-def old(count=1):
+def create_old_jobs(count=1):
     for _ in range(count):
         JobFactory(succeeded=True, finished_at=DatabaseNow(-2 * DAY))
 
 
-def end_lease():
-    """As if the lease's time had gone by."""
+def expire_prune_lease():
+    """Expire the lease on the "prune" duty."""
     rows = Duty.objects.filter(name="prune")
     assert rows.update(held_until=DatabaseNow(-1)) == 1
 
 
 @pytest.fixture
 def pruner(monkeypatch):
-    """Pruners that look often, each closed at the end."""
+    """Return a factory for pruners that poll frequently and are closed on teardown."""
     monkeypatch.setattr("django_leasequeue.worker.child.pruner._PRUNE_EVERY", 0.02)
     started = []
 
     def start():
-        one = Pruner("default", "host:1")
-        started.append(one)
-        one.start()
-        return one
+        instance = Pruner("default", "host:1")
+        started.append(instance)
+        instance.start()
+        return instance
 
     yield start
-    for one in started:
-        one.close(60)
-        assert not one._thread.is_alive()
+    for instance in started:
+        instance.close(60)
+        assert not instance._thread.is_alive()
 
 
-# --- Turns
+# --- The duty lease
 
 
-def test_a_duty_is_one_holders():
-    a, b = turn("a"), turn("b")
+def test_duty_has_one_holder_at_a_time():
+    a, b = prune_lease("a"), prune_lease("b")
     assert a.take()
     assert not b.take()
     assert a.keep() and not b.keep()
@@ -72,20 +72,20 @@ def test_a_duty_is_one_holders():
     assert b.take()
 
 
-def test_it_is_due_again_after_a_pause():
-    a = turn("a")
+def test_duty_is_due_again_after_pause():
+    a = prune_lease("a")
     assert a.take()
     a.give_back(3600)
-    assert not a.take() and not turn("b").take()
+    assert not a.take() and not prune_lease("b").take()
     Duty.objects.update(due_at=DatabaseNow(-1))
-    assert turn("b").take()
+    assert prune_lease("b").take()
 
 
-def test_the_duty_of_one_that_is_gone_is_anothers():
-    """And if it was but slow, it keeps and gives back nothing any more."""
-    slow, other = turn("slow"), turn("other")
+def test_expired_duty_lease_is_taken_over():
+    """A holder that was merely slow can no longer renew or release the lease."""
+    slow, other = prune_lease("slow"), prune_lease("other")
     assert slow.take()
-    end_lease()
+    expire_prune_lease()
     assert not slow.keep()
     assert other.take()
     slow.give_back(0)
@@ -94,24 +94,26 @@ def test_the_duty_of_one_that_is_gone_is_anothers():
 
 
 @pytest.mark.parametrize("there", [True, False], ids=["there", "not yet made"])
-def test_of_many_at_once_one_gets_it(there):
-    """Fails with an update that does not look again whether the duty is free."""
+def test_only_one_concurrent_worker_takes_duty(there):
+    """The UPDATE that takes the lease must recheck that the duty is free."""
     for number in range(5):
         Duty.objects.all().delete()
         if there:
-            assert turn("first").take()
-            turn("first").give_back(0)
-        taken = together(6, lambda n, number=number: turn(f"{number}-{n}").take())
-        # In the moment in which the row is made, the next look may be the first to get it.
+            assert prune_lease("first").take()
+            prune_lease("first").give_back(0)
+        taken = together(
+            6, lambda n, number=number: prune_lease(f"{number}-{n}").take()
+        )
+        # Exactly one worker wins, even when the duty's row has to be created first.
         assert sum(taken) == 1
 
 
-# --- The thread
+# --- The pruner thread
 
 
-def test_it_prunes_and_says_so(pruner, caplog):
-    """After the minutes have been counted in which those ended that go."""
-    old(3)
+def test_pruner_deletes_old_jobs_and_logs(pruner, caplog):
+    """Finished jobs are added to the per-minute tallies before they are deleted."""
+    create_old_jobs(3)
     JobFactory(succeeded=True)
     with caplog.at_level(logging.INFO, "django_leasequeue.worker"):
         pruner()
@@ -121,94 +123,94 @@ def test_it_prunes_and_says_so(pruner, caplog):
     eventually(lambda: Duty.objects.get(name="prune").holder == "")
 
 
-def test_it_leaves_to_another_what_another_does(pruner):
-    assert turn("another").take()
-    old()
-    looks = threading.Semaphore(0)
-    one = pruner()
-    real = one._turn.take
-    one._turn.take = lambda: (real(), looks.release())[0]
+def test_pruner_waits_while_another_worker_holds_duty(pruner):
+    assert prune_lease("another").take()
+    create_old_jobs()
+    polls = threading.Semaphore(0)
+    instance = pruner()
+    real = instance._turn.take
+    instance._turn.take = lambda: (real(), polls.release())[0]
     for _ in range(3):
-        assert looks.acquire(timeout=60)
+        assert polls.acquire(timeout=60)
     assert Job.objects.count() == 1
-    end_lease()
+    expire_prune_lease()
     eventually(lambda: not Job.objects.exists())
 
 
-def test_166_trouble_is_told_and_passes(pruner, monkeypatch, caplog):
-    """Case 166: what fails is tried again, and is no reason to stop."""
-    real, told = remove.prune, []
+def test_prune_error_is_logged_and_retried(pruner, monkeypatch, caplog):
+    """A failed prune is retried and doesn't stop the thread."""
+    real, job_counts = remove.prune, []
 
     def fail(*args, **options):
-        if len(told) < 3:
-            told.append(Job.objects.count())
+        if len(job_counts) < 3:
+            job_counts.append(Job.objects.count())
             raise LookupError("as the test asked")
         return real(*args, **options)
 
     monkeypatch.setattr(remove, "prune", fail)
-    old()
+    create_old_jobs()
     pruner()
     eventually(lambda: not Job.objects.exists())
-    assert told == [1] * 3
+    assert job_counts == [1] * 3
     assert "Cannot prune, retrying" in caplog.text
 
 
-def test_156_it_ends_between_two_steps(pruner, monkeypatch):
-    """Case 156: told to stop it removes no more, and leaves the duty to another at once."""
+def test_pruner_stops_between_batches(pruner, monkeypatch):
+    """A stopped pruner deletes no more rows and releases the duty immediately."""
     monkeypatch.setattr(remove, "PRUNE_ROWS", 2)
-    old(7)
-    one = Pruner("default", "host:1")
-    real = one._may_go_on
+    create_old_jobs(7)
+    instance = Pruner("default", "host:1")
+    real = instance._may_go_on
 
     def stopping():
-        one.stop()
+        instance.stop()
         return real()
 
-    monkeypatch.setattr(one, "_may_go_on", stopping)
-    one._look()
+    monkeypatch.setattr(instance, "_may_go_on", stopping)
+    instance._look()
     assert Job.objects.count() == 5
-    assert turn("another").take()
+    assert prune_lease("another").take()
 
 
-def test_one_that_lost_its_duty_ends(monkeypatch):
+def test_pruner_stops_after_losing_duty(monkeypatch):
     monkeypatch.setattr(remove, "PRUNE_ROWS", 2)
     monkeypatch.setattr("django_leasequeue.worker.child.pruner._RENEW_EVERY", 0)
-    old(9)
-    one = Pruner("default", "host:1")
-    real, steps = one._turn.keep, []
+    create_old_jobs(9)
+    instance = Pruner("default", "host:1")
+    real, steps = instance._turn.keep, []
 
     def keep():
         steps.append(Job.objects.count())
         if len(steps) == 2:
-            end_lease()
-            assert turn("another").take()
+            expire_prune_lease()
+            assert prune_lease("another").take()
         return real()
 
-    monkeypatch.setattr(one._turn, "keep", keep)
-    one._look()
+    monkeypatch.setattr(instance._turn, "keep", keep)
+    instance._look()
     assert steps == [7, 5]
     assert Duty.objects.get(name="prune").holder == "another"
 
 
-def test_a_long_prune_is_followed_by_a_long_pause(monkeypatch):
+def test_long_prune_is_followed_by_long_pause(monkeypatch):
     now = [1000.0]
     monkeypatch.setattr(clock, "now", lambda: now[0])
-    one = Pruner("default", "host:1")
-    monkeypatch.setattr(one, "_prune", lambda: now.__setitem__(0, now[0] + 30))
+    instance = Pruner("default", "host:1")
+    monkeypatch.setattr(instance, "_prune", lambda: now.__setitem__(0, now[0] + 30))
     pauses = []
-    monkeypatch.setattr(one._turn, "give_back", pauses.append)
-    one._look()
+    monkeypatch.setattr(instance._turn, "give_back", pauses.append)
+    instance._look()
     assert pauses == [600]
 
 
-def test_close_before_the_start():
+def test_close_before_start():
     Pruner("default", "host:1").close(1)
 
 
-def test_a_worker_prunes_beside_its_work(monkeypatch):
-    """From its start to its end."""
+def test_worker_prunes_while_running_jobs(monkeypatch):
+    """The pruner thread starts and ends with the worker."""
     monkeypatch.setattr("django_leasequeue.worker.child.pruner._PRUNE_EVERY", 0.02)
-    old(3)
+    create_old_jobs(3)
     worker = InProcess(options(), DrainProgress())
     with in_thread(worker.run):
         eventually(lambda: not Job.objects.exists())
@@ -218,8 +220,8 @@ def test_a_worker_prunes_beside_its_work(monkeypatch):
     assert not any(t.name == "leasequeue-pruner" for t in threading.enumerate())
 
 
-def test_166_no_worker_fails_because_pruning_does(monkeypatch):
-    """Case 166: not even if its rows can't be read at all."""
+def test_prune_errors_do_not_stop_worker(monkeypatch):
+    """The worker keeps running jobs even if the duty's row can't be read at all."""
     monkeypatch.setattr("django_leasequeue.worker.child.pruner._PRUNE_EVERY", 0.001)
 
     def fail(*args, **options):

@@ -1,7 +1,7 @@
-"""Query plans: every statement of a busy day goes through its index and touches few rows.
+"""Check that the queries of a busy system use their indexes and read few rows.
 
-The statements are caught on their way to the database, so that they are those that are
-really sent. A table of tens of thousands of rows is made once for the module.
+Statements are captured as they are sent to the database, so the tests examine the real
+SQL. A table with tens of thousands of rows is created once for the module.
 """
 
 import uuid
@@ -30,21 +30,22 @@ from tests.tasks import add
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
 
 QUEUES = [f"q{number}" for number in range(8)]
-# Of each queue with two priorities, and two queues with one more lane.
-LANES = 2 * len(QUEUES) + 2
+# A lane is a (queue, priority) pair. Each queue has two, and the `backlog` fixture adds two more.
+LANE_COUNT = 2 * len(QUEUES) + 2
 LIMIT = 5
-# Indexes of which a look for lanes reads the first entry.
-PROBED = {"leasequeue_keyed", "leasequeue_limited"}
-# What a statement may look at: a few index entries and rows for each lane and each job. The
-# table has some 28,000 rows; jobs that are to run alone have lanes of their own.
-FEW = 600
-# SQLite has counted nothing in most projects, since it is not told to.
-COUNTED = [True, False] if settings.DATABASE == "sqlite" else [True]
+# The query that lists lanes also reads the first entry of these indexes.
+PROBED_INDEXES = {"leasequeue_keyed", "leasequeue_limited"}
+# Maximum rows that a statement may read: a few index entries and rows per lane and per
+# job. The table has about 28,000 rows. Suspect jobs, which run in a process of their
+# own, have separate lanes.
+MAX_ROWS_READ = 600
+# Most SQLite projects never run ANALYZE, so SQLite is also tested without statistics.
+ANALYZE_MODES = [True, False] if settings.DATABASE == "sqlite" else [True]
 
 
-@pytest.fixture(scope="module", autouse=True, params=COUNTED, ids=str)
+@pytest.fixture(scope="module", autouse=True, params=ANALYZE_MODES, ids=str)
 def backlog(request, django_db_setup, django_db_blocker):
-    """Make `other` a busy day's table: rows in every state, and two kinds in the way."""
+    """Fill `other` with jobs in every state, plus large backlogs that a claim must skip."""
     with django_db_blocker.unblock(), scratch_database("other") as alias:
         for queue in QUEUES:
             for count, traits in [
@@ -59,22 +60,24 @@ def backlog(request, django_db_setup, django_db_blocker):
                 multiply(
                     JobFactory(using=alias, queue=queue, **traits), count, using=alias
                 )
-        # Before all others of its queue, were it due; and before all, were it asked for.
+        # The delayed jobs would be first in their queue if they were due. The jobs in
+        # "untaken" would be first overall if a worker selected that queue.
         delayed = JobFactory(using=alias, queue="q0", priority=50, scheduled=True)
         foreign = JobFactory(using=alias, queue="untaken", priority=100)
         multiply(delayed, 9000, using=alias)
         multiply(foreign, 5000, using=alias)
-        # Waiting for a slot, and those of their key that have had one.
+        # Jobs waiting for a concurrency slot, and finished jobs with the same key.
         full = {"concurrency_key": "full", "concurrency_limit": 1, "queue": "q2"}
         for count, traits in [(3000, {"blocked": 1}), (1000, {"succeeded": True})]:
             multiply(JobFactory(using=alias, **full, **traits), count, using=alias)
-        # Limited jobs that wait for their turn, and those that have had it.
+        # Jobs waiting for a rate limit, and finished jobs with the same limit.
         rated = {"limits": [{"key": "r", "limit": 1, "per": 60}], "queue": "q2"}
         for traits in [{"blocked": 5}, {"blocked": 4, "succeeded": True}]:
             multiply(JobFactory(using=alias, **rated, **traits), 1000, using=alias)
         Slots.objects.using(alias).create(key="full", used_at=db.DatabaseNow())
-        # Few distinct values in each indexed column, as after a few wide workflows. A planner
-        # then expects a match within a few rows, and would rather scan than use an index.
+        # Give each indexed column few distinct values, as after a few wide workflows.
+        # The planner then expects a match within a few rows, and may prefer a table
+        # scan to an index.
         ended = list(Job.objects.using(alias).filter(status="succeeded")[:6])
         for before, after in zip(ended[:3], ended[3:], strict=True):
             for target in [{"predecessor": before}, {"group": f"wide-{after.pk}"}]:
@@ -87,15 +90,15 @@ def backlog(request, django_db_setup, django_db_blocker):
         yield
 
 
-def held(token, using, count=LIMIT):
+def create_leased_jobs(token, using, count=LIMIT):
     return [
         JobFactory(using=using, queue="q1", leased=True, processing_token=token)
         for _ in range(count)
     ]
 
 
-def claimed(using):
-    """Return LIMIT jobs as a claim returns them."""
+def claim_jobs(using):
+    """Claim LIMIT jobs and return them."""
     if using == "default":
         JobFactory.create_batch(LIMIT, queue="q1", using=using)
     jobs = claim(LIMIT, "q1", using=using, expired=False)
@@ -104,22 +107,23 @@ def claimed(using):
 
 
 def assert_cheap(seen, using="other"):
-    """Nothing is read from end to end. A table of a few rows may be."""
+    """Assert that each statement reads few rows, and that none scans the large table."""
     for statement in seen:
         assert using == "default" or not statement.scans, statement
-        assert statement.touched <= FEW, statement
+        assert statement.touched <= MAX_ROWS_READ, statement
 
 
 def assert_written_by_key(seen):
-    """On InnoDB the way to a row decides in which order its locks are taken.
+    """Assert that locking statements access rows by primary key.
 
-    And for whom it waits: who passes through a table, however small, for every lock in it.
+    On InnoDB, the index used determines the lock order. A locking table scan also waits
+    for every row lock in the table, however small the table is.
     """
     writes = [statement for statement in seen if statement.locks]
-    ways = set().union(*(statement.indexes for statement in writes))
-    assert ways or connections["other"].vendor == "postgresql", seen
+    indexes = set().union(*(statement.indexes for statement in writes))
+    assert indexes or connections["other"].vendor == "postgresql", seen
     if connections["other"].vendor == "mysql":
-        assert ways == {PRIMARY}, seen
+        assert indexes == {PRIMARY}, seen
         assert not any(statement.scans for statement in writes), seen
 
 
@@ -137,11 +141,11 @@ def assert_written_by_key(seen):
         ("*", "", ["untaken"]),
     ],
 )
-def test_158_claim(queues, exclude, first):
-    """Each form of a claim reads its lane from the head: no sort, no scan, no backlog.
+def test_claim_uses_index_without_sorting(queues, exclude, first):
+    """Every form of claim reads from the start of its index range, with no sort or scan.
 
-    Cases 157 and 158: finished rows, delayed jobs of higher priority and ready ones in a
-    queue that no worker takes cost nothing.
+    Finished jobs, delayed jobs with a higher priority and ready jobs in unselected
+    queues add no cost.
     """
     with watched("other") as seen:
         jobs = claim(LIMIT, queues, exclude, using="other", expired=False)
@@ -151,8 +155,8 @@ def test_158_claim(queues, exclude, first):
     for statement in seen:
         if statement.picks:
             assert not statement.sorts, statement
-            ways = {"leasequeue_claim", *PROBED, PRIMARY}
-            assert statement.indexes <= ways, statement
+            indexes = {"leasequeue_claim", *PROBED_INDEXES, PRIMARY}
+            assert statement.indexes <= indexes, statement
             assert "leasequeue_claim" in statement.indexes, statement
     writes = [statement for statement in seen if statement.sql.startswith("UPDATE")]
     assert all(PRIMARY in statement.indexes for statement in writes), seen
@@ -162,8 +166,8 @@ def test_158_claim(queues, exclude, first):
     "queues, exclude, first",
     [("untaken,q1", "", "q1"), ("*", "", "q0"), ("*", "q0", "q1")],
 )
-def test_158_claim_beside_a_paused_backlog(queues, exclude, first):
-    """Thousands of due jobs in a paused queue cost a claim a look at their lane."""
+def test_claim_ignores_paused_backlog(queues, exclude, first):
+    """Thousands of due jobs in a paused queue only cost a claim one index lookup."""
     Queue.objects.using("other").pause("untaken")
     try:
         with watched("other") as seen:
@@ -174,48 +178,48 @@ def test_158_claim_beside_a_paused_backlog(queues, exclude, first):
     assert_cheap(seen)
 
 
-def test_claim_that_finds_nothing():
-    """A worker whose queue is empty asks for lanes and lost leases, and no more."""
+def test_claim_on_empty_queue():
+    """With an empty queue, a claim only looks up lanes and expired leases, without locks."""
     with watched("other") as seen:
         assert claim(LIMIT, "empty", using="other") == []
     assert_cheap(seen)
     assert not any(statement.locks for statement in seen), seen
 
 
-def test_lanes_cost_what_they_are():
-    """Finding the lanes takes a few looks a lane, however many jobs wait in each."""
+def test_listing_lanes_reads_few_rows_per_lane():
+    """Listing the (queue, priority) lanes doesn't depend on how many jobs wait in each."""
     with watched("other") as seen:
         lanes = db.lanes(Job.objects.using("other"))
     [statement] = seen
-    assert len(lanes) == LANES
-    assert statement.indexes - PROBED == {"leasequeue_claim"}, statement
-    assert statement.touched <= 20 * LANES, statement
+    assert len(lanes) == LANE_COUNT
+    assert statement.indexes - PROBED_INDEXES == {"leasequeue_claim"}, statement
+    assert statement.touched <= 20 * LANE_COUNT, statement
 
 
 @pytest.mark.parametrize("queues", [["q3"], ["q1", "empty", "q0"]])
-def test_lanes_of_other_queues_cost_nothing(queues):
-    """A worker of some queues looks at these alone, however many others there are."""
+def test_listing_lanes_only_reads_selected_queues(queues):
+    """The cost doesn't depend on the number of queues that the worker doesn't select."""
     with watched("other") as seen:
-        every = db.lanes(Job.objects.using("other"))
+        all_lanes = db.lanes(Job.objects.using("other"))
         lanes = db.lanes(Job.objects.using("other"), queues)
-    of_all, statement = seen
+    all_queues_statement, statement = seen
     assert {lane.queue for lane in lanes} == set(queues) - {"empty"}
-    assert statement.indexes - PROBED == {"leasequeue_claim"}, statement
-    share = (len(lanes) + len(queues)) / len(every)
-    assert statement.touched <= 2 * share * of_all.touched, statement
+    assert statement.indexes - PROBED_INDEXES == {"leasequeue_claim"}, statement
+    share = (len(lanes) + len(queues)) / len(all_lanes)
+    assert statement.touched <= 2 * share * all_queues_statement.touched, statement
 
 
 @pytest.mark.parametrize("queues, exclude", [("*", ""), ("q1,q2", ""), ("*", "q0,q1")])
-def test_claim_of_lost_jobs(queues, exclude):
-    """Leases that are past are found through their own index, oldest first."""
+def test_claim_finds_expired_leases_by_index(queues, exclude):
+    """Expired leases are read from their own index, oldest first, without a sort."""
     with watched("other") as seen:
         jobs = claim(LIMIT, queues, exclude, using="other", alone=True)
     assert [job.recoveries for job in jobs] == [1] * LIMIT
-    looks = [
+    lease_queries = [
         s for s in seen if s.picks and 'processing_until" <=' in s.sql.replace("`", '"')
     ]
-    assert looks
-    for statement in looks:
+    assert lease_queries
+    for statement in lease_queries:
         assert statement.indexes - {"leasequeue_expiry_check"} == {
             "leasequeue_lease"
         }, statement
@@ -227,8 +231,8 @@ def test_claim_of_lost_jobs(queues, exclude):
 
 
 @pytest.mark.parametrize("using", ["default", "other"])
-def test_claim_of_jobs_with_keys(using):
-    """Slots and those who hold them are found by key, however many others wait for theirs."""
+def test_claim_of_jobs_with_concurrency_keys(using):
+    """Slots and their holders are looked up by key, however many other jobs are waiting."""
     first = {"using": using, "queue": "limited", "concurrency_limit": 1}
     JobFactory.create_batch(3, concurrency_key="full", **first)
     JobFactory.create_batch(3, concurrency_key="other", **first)
@@ -242,7 +246,7 @@ def test_claim_of_jobs_with_keys(using):
     Job.objects.using(using).filter(queue="limited").delete()
 
 
-def test_claim_of_jobs_with_a_rate():
+def test_claim_of_rate_limited_jobs():
     bound_task = add.using(rate=Rate("k", 2, per=3600), queue="rated", database="other")
     for _ in range(LIMIT):
         bound_task.dispatch(1, 2)
@@ -255,8 +259,8 @@ def test_claim_of_jobs_with_a_rate():
 
 
 @pytest.mark.parametrize("counts", [{"full": 1}, {"full": 3}], ids=str)
-def test_the_next_ones_of_a_key_are_found_in_order(counts):
-    """However many wait, and however many have ended."""
+def test_next_jobs_for_concurrency_key_are_read_in_index_order(counts):
+    """The cost doesn't depend on the number of waiting or finished jobs."""
     Slots.objects.using("other").get_or_create(
         key="idle", defaults={"used_at": db.DatabaseNow()}
     )
@@ -270,12 +274,13 @@ def test_the_next_ones_of_a_key_are_found_in_order(counts):
     assert_cheap(seen)
     for statement in seen:
         assert not statement.sorts, statement
-        # The latter is SQLite's name for the key of waiting lines.
-        if ways := statement.indexes - {PRIMARY, "__primary__"}:
-            assert ways == {"leasequeue_awaits_slot"}, statement
+        # "__primary__" is the name reported on SQLite for the primary key of the
+        # waiting lines table.
+        if indexes := statement.indexes - {PRIMARY, "__primary__"}:
+            assert indexes == {"leasequeue_awaits_slot"}, statement
 
 
-def test_a_look_for_who_was_forgotten():
+def test_check_for_missed_wakeups_is_cheap():
     jobs = Job.objects.using("other")
     with watched("other") as seen:
         assert jobs.call_forgotten() == ("", True)
@@ -285,7 +290,7 @@ def test_a_look_for_who_was_forgotten():
 
 
 def test_superseding():
-    """Pending jobs are found through the key's index, running ones among all that are running."""
+    """Pending jobs are found by the concurrency key's index, running ones by a lease index."""
     bound_task = add.using(
         concurrency=Concurrency("doc", supersedes=True), database="other"
     )
@@ -303,20 +308,21 @@ def test_superseding():
         assert search.indexes - {"leasequeue_lease", "leasequeue_token"} == {
             "leasequeue_keyed"
         }
-        assert search.touched <= FEW + 2 * running, search
+        assert search.touched <= MAX_ROWS_READ + 2 * running, search
 
 
-# --- What a worker writes
+# --- Worker writes
 
 
 @pytest.mark.parametrize("using", ["default", "other"])
 def test_renew(using):
-    """A token finds its jobs through its index; they are locked and written by key.
+    """Jobs are found through the token index, then locked and updated by primary key.
 
-    In a table of a few rows, too, where any other way looks as cheap to the database.
+    This also holds for a tiny table, where the planner considers any other plan just as
+    cheap.
     """
     token = uuid.uuid4()
-    held(token, using)
+    create_leased_jobs(token, using)
     with watched(using) as seen:
         assert len(Job.objects.using(using).renew(token).renewed) == LIMIT
     assert_written_by_key(seen)
@@ -329,7 +335,7 @@ def test_renew(using):
 @pytest.mark.parametrize("using", ["default", "other"])
 def test_release(using, death):
     token = uuid.uuid4()
-    held(token, using)
+    create_leased_jobs(token, using)
     with watched(using) as seen:
         assert len(Job.objects.using(using).release(token, death=death)) == LIMIT
     assert_written_by_key(seen)
@@ -340,8 +346,8 @@ def test_release(using, death):
 
 @pytest.mark.parametrize("using", ["default", "other"])
 def test_settle(using):
-    """Outcomes are locked and written by primary key, one alone or several alike."""
-    jobs = claimed(using)
+    """Outcomes are locked and written by primary key, both singly and in batches."""
+    jobs = claim_jobs(using)
     error = {"exception_class": "builtins.ValueError"}
     outcomes = [Succeeded("null")] * (LIMIT - 1) + [Failed(error)]
     with watched(using) as seen:
@@ -352,9 +358,9 @@ def test_settle(using):
 
 
 @pytest.mark.parametrize("using", ["default", "other"])
-def test_settle_of_a_lost_job(using):
-    """Being told why costs no more than a look at the row."""
-    jobs = claimed(using)
+def test_settle_job_with_lost_lease(using):
+    """Finding out why the write was refused only costs a lookup of the row."""
+    jobs = claim_jobs(using)
     Job.objects.using(using).filter(pk=jobs[0].id).update(processing_token=uuid.uuid4())
     with watched(using) as seen:
         done = Job.objects.using(using).settle([(job, Succeeded("1")) for job in jobs])
@@ -364,8 +370,8 @@ def test_settle_of_a_lost_job(using):
 
 
 @pytest.mark.parametrize("using", ["default", "other"])
-def test_claim_writes_by_key(using):
-    """What a claim has locked in order it changes by key."""
+def test_claim_updates_by_primary_key(using):
+    """A claim locks rows in claim order, then updates them by primary key."""
     if using == "default":
         JobFactory.create_batch(LIMIT, queue="q1")
     with watched(using) as seen:
@@ -389,10 +395,11 @@ def test_cancel(using):
 # --- Prune
 
 
-def test_170_prune_looks_for_its_rows(settings, monkeypatch):
-    """Case 170: lanes and what is to go in them are found through one index, in order.
+def test_prune_finds_rows_by_index(settings, monkeypatch):
+    """Prune reads the rows to delete from a single index, in index order.
 
-    Whatever else is finished, and though all of a lane finished at one instant.
+    This holds however many other jobs have finished, and even if many share the same
+    finished_at.
     """
     settings.LEASEQUEUE = {
         "RETENTION": None,
@@ -411,11 +418,12 @@ def test_170_prune_looks_for_its_rows(settings, monkeypatch):
     assert_pruned_cheaply(seen)
 
 
-def test_170_prune_that_finds_nothing(settings):
-    """What is kept for now is not read, however much it is."""
+def test_prune_with_nothing_to_delete(settings):
+    """Jobs that are still within their retention aren't read, however many there are."""
     with watched("other") as seen:
         assert Job.objects.using("other").prune() == {}
-    # Two looks a lane, one for what may go in it, and one a status.
+    # Each combination of status, queue and task takes two queries to find and one to
+    # check for old jobs. Each status takes one more query.
     assert len(seen) <= 3 * 3 * len(QUEUES) + 3
     assert not any(statement.locks for statement in seen), seen
     assert_pruned_cheaply(seen)
@@ -424,7 +432,7 @@ def test_170_prune_that_finds_nothing(settings):
 def assert_pruned_cheaply(seen):
     assert_cheap(seen)
     if connections["other"].vendor == "postgresql":
-        return  # it may go any cheap way where it knows that there are but a few
+        return  # PostgreSQL may pick any cheap plan if it expects few rows
     for statement in seen:
         if TABLE not in statement.sql:
             continue
@@ -440,26 +448,30 @@ def assert_pruned_cheaply(seen):
 # --- Checks
 
 
-def test_stale_jobs(monkeypatch):
-    """Some of each queue are read, few of all, and those that wait for a slot among them."""
+def test_stale_job_checks_read_a_sample(monkeypatch):
+    """The checks read a bounded sample of each queue, including jobs waiting for a slot."""
     monkeypatch.setattr(tables, "MOST_NAMED", 150)
     monkeypatch.setattr(tables, "MOST_JOBS", 100)
     gone = JobFactory(using="other", queue="own", task="gone.task")
-    alone = JobFactory(using="other", queue="own", task="tests.tasks.add", args=[1])
+    bad_args_job = JobFactory(
+        using="other", queue="own", task="tests.tasks.add", args=[1]
+    )
     with watched("other") as seen:
         assert tables.unknown_tasks("other") == [("gone.task", 1, gone.pk, "")]
         [misfit] = tables.misfits("other")
-    assert (misfit.first, misfit.number) == (alone.pk, 1)
-    # What begins at the head of a whole partial index is called a scan on SQLite.
+    assert (misfit.first, misfit.number) == (bad_args_job.pk, 1)
+    # SQLite reports reading from the start of a partial index as a scan.
     head = {"leasequeue_awaits_slot"}
-    assert_cheap([one for one in seen if one.indexes != head or one.touched > FEW])
+    assert_cheap(
+        [one for one in seen if one.indexes != head or one.touched > MAX_ROWS_READ]
+    )
 
 
 # --- Dispatch
 
 
-def test_dispatch_looks_up_its_id():
-    """The holder of a dedup id is found through the unique index, and written by key."""
+def test_dispatch_finds_dedup_id_by_index():
+    """The job holding a dedup id is found by the unique index and updated by primary key."""
     holder = JobFactory(
         using="other", queue="q1", dedup_id="mine", dedup_hold="finished"
     )
@@ -474,8 +486,8 @@ def test_dispatch_looks_up_its_id():
     assert_cheap(seen)
 
 
-def test_dispatch_many_looks_up_its_ids():
-    """A batch asks for its ids in one look, and for nothing else of the table."""
+def test_dispatch_many_finds_dedup_ids_by_index():
+    """A batch looks up its dedup ids in one query, and reads nothing else from the table."""
     spec = add.using(queue="q1", dedup="mine").spec(1, 2)
     JobFactory(using="other", queue="q1", dedup_id="mine", dedup_hold="finished")
     specs = [add.using(queue="q1", dedup=f"new-{n}").spec(1, 2) for n in range(LIMIT)]
@@ -499,8 +511,8 @@ def test_dispatch_many_looks_up_its_ids():
     ],
     ids=["counts", "wait", "cancel"],
 )
-def test_groups(use):
-    """What a group is asked costs its own jobs, not the table."""
+def test_group_queries_use_group_index(use):
+    """A query on a group only reads that group's jobs."""
     for traits in [{"succeeded": True}, {"failed": True}]:
         JobFactory.create_batch(5, using="other", group="a", **traits)
     with watched("other") as seen:
@@ -511,34 +523,34 @@ def test_groups(use):
     assert statement.touched <= 40
 
 
-def test_jobs_that_wait_for_a_group():
-    """A look costs the groups that are waited for, and a job of each, not the table."""
+def test_checking_awaited_groups_is_cheap():
+    """The check only reads the awaited groups and one job from each."""
     JobFactory.create_batch(5, using="other", group="a")
     jobs = Job.objects.using("other")
     for _ in range(3):
         jobs.dispatch(add, [1, 2], after_group="a")
-    known = GroupState()
+    group_state = GroupState()
     for _ in range(2):
         with watched("other") as seen:
-            assert jobs.start_after_groups(known) == (0, True)
+            assert jobs.start_after_groups(group_state) == (0, True)
         assert_cheap(seen)
         assert all(statement.touched <= 40 for statement in seen)
     jobs.group("a").update(status="failed", finished_at=db.DatabaseNow())
     with watched("other") as seen:
-        assert jobs.start_after_groups(known) == (3, False)
+        assert jobs.start_after_groups(group_state) == (3, False)
     assert_cheap(seen)
 
 
-def test_followers():
-    """A look costs the predecessors, not the table."""
+def test_checking_followers_is_cheap():
+    """Checking whether a follower can start only reads its predecessors."""
     first, *_ = JobFactory.create_batch(5, using="other", group="a")
     jobs = Job.objects.using("other")
     jobs.dispatch(add, [1, 2], after=[first, Group("a")])
     jobs.group("a").update(status="succeeded", finished_at=db.DatabaseNow())
-    known = GroupState()
-    known.backlog.ended.add(first.pk)
+    group_state = GroupState()
+    group_state.backlog.ended.add(first.pk)
     with watched("other") as seen:
-        assert jobs.start_after_groups(known).started == 1
+        assert jobs.start_after_groups(group_state).started == 1
         assert dependencies.needed(jobs, [first.pk]) == {first.pk}
     assert_cheap(seen)
     jobs.filter(dependencies__group="a").cancel()
@@ -559,8 +571,8 @@ def test_job_without_dependencies(action):
     assert_cheap(seen)
 
 
-def test_a_result():
-    """A look at a job is a look-up by its key."""
+def test_polling_for_result_is_cheap():
+    """Checking whether a job has finished is a primary key lookup."""
     job = JobFactory(using="other", succeeded=True)
     with watched("other") as seen:
         wait.has_ended(job, Job.objects.using("other"))
@@ -568,23 +580,23 @@ def test_a_result():
     assert all(statement.touched <= 40 for statement in seen)
 
 
-# --- Answers for people
+# --- Diagnostics and monitoring
 
 
 @pytest.mark.parametrize(
     "state", ["last of many", "first", "delayed", "running", "ended"]
 )
 def test_why(state):
-    """The place of a job in a long queue is counted up to a bound."""
+    """why() only counts a job's position in a long queue up to a limit."""
     jobs = Job.objects.using("other")
-    of_state = {
+    querysets = {
         "last of many": jobs.filter(queue="untaken").order_by("-pk"),
         "first": jobs.filter(queue="q1", priority=5, status="pending").order_by("pk"),
         "delayed": jobs.filter(queue="q0", priority=50).order_by("pk"),
         "running": jobs.filter(queue="q1", status="running").order_by("pk"),
         "ended": jobs.filter(queue="q1", status="succeeded").order_by("pk"),
     }
-    pk = of_state[state].values_list("pk", flat=True)[0]
+    pk = querysets[state].values_list("pk", flat=True)[0]
     make_worker(using="other", queues=["*"], tasks=["tests.tasks.add"])
     try:
         with watched("other") as seen:
@@ -597,34 +609,34 @@ def test_why(state):
         assert statement.touched <= why.MOST_AHEAD * 2, statement
 
 
-def test_figures(monkeypatch):
-    """What is finished costs nothing, and of what waits no more is read than is counted."""
+def test_queue_statistics_read_bounded_rows(monkeypatch):
+    """Succeeded jobs aren't read, and waiting jobs are only read up to the count limit."""
     monkeypatch.setattr(current, "MOST_COUNTED", 50)
     with watched("other") as seen:
-        found = figures("other")
-    assert found.failed == 8 * 200 + 8
-    assert {one.waiting for one in found.queues} == {51}
-    lanes = LANES + 1
+        result = figures("other")
+    assert result.failed == 8 * 200 + 8
+    assert {queue.waiting for queue in result.queues} == {51}
+    lanes = LANE_COUNT + 1
     for statement in seen:
         assert not statement.scans, statement
-        most = 3 * lanes * 51
+        max_rows = 3 * lanes * 51
         if "finished_at" in statement.sql:
-            most = 3 * found.failed
-        assert statement.touched <= most, statement
+            max_rows = 3 * result.failed
+        assert statement.touched <= max_rows, statement
 
 
 def test_overview(monkeypatch):
-    """What the dashboard asks beyond the figures: no more is read than it tells."""
+    """The dashboard's additional queries read little more than the rows it displays."""
     monkeypatch.setattr(current, "MOST_COUNTED", 50)
     monkeypatch.setattr(stuck, "TABLE_END_SIZE", 50)
-    with watched("other") as of_figures:
+    with watched("other") as figures_statements:
         figures("other")
     with watched("other") as seen:
-        found = overview("other")
-    assert found.last_failures
-    for statement in seen[len(of_figures) :]:
+        result = overview("other")
+    assert result.last_failures
+    for statement in seen[len(figures_statements) :]:
         assert not statement.scans, statement
-        assert statement.touched <= 3 * (len(found.running) + 200), statement
+        assert statement.touched <= 3 * (len(result.running) + 200), statement
 
 
 def test_stuck_jobs(monkeypatch):
@@ -635,8 +647,8 @@ def test_stuck_jobs(monkeypatch):
     for options in ({"after": first}, {"after_group": "g"}):
         add.using(database="other", **options).dispatch(1, 2)
     with watched("other") as seen:
-        found = stuck.stuck_jobs("other", 0, ["q2", "default"])
-    assert list(found) == ["q2"]
+        result = stuck.stuck_jobs("other", 0, ["q2", "default"])
+    assert list(result) == ["q2"]
     for statement in seen:
         assert not statement.scans, statement
-        assert statement.touched <= FEW, statement
+        assert statement.touched <= MAX_ROWS_READ, statement

@@ -1,4 +1,4 @@
-"""Pause and resume: what the verbs answer, and what claims and drains make of it."""
+"""Tests for pausing and resuming queues, and for the effect on claims and drains."""
 
 import uuid
 
@@ -19,44 +19,44 @@ from tests.tasks import add
 NAMES = ["mail", "Mail", "mail.", "máil", "'; --", "%s", "\N{GRINNING FACE}" * 100]
 
 
-def queue(name="mail", using="default"):
+def get_queue(name="mail", using="default"):
     return Queue.objects.using(using).get(pk=name)
 
 
-def look(queues="*", exclude="", **options):
-    """Return the Claim of one look for jobs."""
+def claim_once(queues="*", exclude="", **options):
+    """Call Job.objects.claim() once and return the resulting Claim."""
     selection = QueueSelection.parse(queues, exclude)
     return Job.objects.claim(selection, 10, uuid.uuid4(), WORKER, **options)
 
 
-# --- The verbs
+# --- pause() and resume()
 
 
-def test_only_the_first_pause_and_resume_change_something():
-    """Who asked for it first stays in the row; when, by the database's clock."""
+def test_pause_and_resume_are_idempotent():
+    """The row keeps the first caller's name and a timestamp from the database's clock."""
     assert not Queue.objects.resume("mail", by="bob")
     assert not Queue.objects.exists()
     assert Queue.objects.pause("mail", by="ann", reason="The server is down.")
-    first = queue()
+    first = get_queue()
     assert first.is_paused
     assert (first.paused_by, first.reason) == ("ann", "The server is down.")
     assert abs((first.paused_at - JobFactory().created_at).total_seconds()) < 60
     assert not Queue.objects.pause("mail", by="bob", reason="So there.")
-    assert queue().paused_at == first.paused_at
-    assert (queue().paused_by, queue().reason) == ("ann", "The server is down.")
+    assert get_queue().paused_at == first.paused_at
+    assert (get_queue().paused_by, get_queue().reason) == ("ann", "The server is down.")
     assert Queue.objects.resume("mail", by="cy")
     assert not Queue.objects.resume("mail", by="dee")
-    after = queue()
+    after = get_queue()
     assert not after.is_paused
     assert (after.paused_by, after.resumed_by) == ("ann", "cy")
     assert after.resumed_at >= first.paused_at
     assert Queue.objects.pause("mail")
-    assert (queue().paused_by, queue().reason) == ("", "")
+    assert (get_queue().paused_by, get_queue().reason) == ("", "")
     assert [str(paused) for paused in Queue.objects.paused()] == ["mail"]
 
 
 @pytest.mark.parametrize("name", NAMES, ids=ascii)
-def test_names_are_exact(name):
+def test_pause_matches_queue_name_exactly(name):
     for other in NAMES:
         JobFactory(queue=other)
     assert Queue.objects.pause(name)
@@ -66,43 +66,43 @@ def test_names_are_exact(name):
 @pytest.mark.parametrize(
     "name", ["", "a\0b", "x" * 101, "\ud800", "*", "a,b", " a", None, 7]
 )
-def test_what_can_not_be_a_name_is_refused(name):
-    for verb in (Queue.objects.pause, Queue.objects.resume):
+def test_invalid_queue_name_is_rejected(name):
+    for method in (Queue.objects.pause, Queue.objects.resume):
         with pytest.raises((TypeError, ValueError)):
-            verb(name)
+            method(name)
     assert not Queue.objects.exists()
 
 
-@pytest.mark.parametrize("given", [None, 1, b"ann", User(username="ann")], ids=repr)
-def test_who_and_why_are_texts(given):
-    """A user object is none: it would be stored as something else than its name."""
+@pytest.mark.parametrize("value", [None, 1, b"ann", User(username="ann")], ids=repr)
+def test_by_and_reason_must_be_strings(value):
+    """A User instance is rejected, since something other than its name could be stored."""
     who = r"by must be a str, such as user\.get_username\(\)"
     with pytest.raises(TypeError, match=who):
-        Queue.objects.pause("mail", by=given)
+        Queue.objects.pause("mail", by=value)
     with pytest.raises(TypeError, match=who):
-        Queue.objects.resume("mail", by=given)
+        Queue.objects.resume("mail", by=value)
     with pytest.raises(TypeError, match="reason must be a str, not"):
-        Queue.objects.pause("mail", reason=given)
+        Queue.objects.pause("mail", reason=value)
     assert not Queue.objects.exists()
 
 
-def test_texts_for_people_are_cut_to_fit():
+def test_by_and_reason_are_truncated():
     assert Queue.objects.pause("mail", by="a\0" * 300, reason="é" * 10_000)
-    assert 240 < len(queue().paused_by) <= 255
-    assert 490 < len(queue().reason) <= 500
+    assert 240 < len(get_queue().paused_by) <= 255
+    assert 490 < len(get_queue().reason) <= 500
     assert Queue.objects.resume("mail", by="b" * 300)
-    assert 240 < len(queue().resumed_by) <= 255
+    assert 240 < len(get_queue().resumed_by) <= 255
 
 
-def test_a_verb_refuses_a_filter():
-    for verb in (Queue.objects.paused().pause, Queue.objects.paused().resume):
-        assert verb.alters_data
+def test_pause_and_resume_reject_filtered_queryset():
+    for method in (Queue.objects.paused().pause, Queue.objects.paused().resume):
+        assert method.alters_data
         with pytest.raises(TypeError, match="would ignore the filter"):
-            verb("mail")
+            method("mail")
 
 
 @pytest.mark.django_db(transaction=True)
-def test_passing_trouble_passes():
+def test_pause_and_resume_retry_transient_errors():
     with failing(deadlock(), match="UPDATE"):
         assert Queue.objects.pause("mail")
     with failing(deadlock(), match="INSERT"):
@@ -111,8 +111,8 @@ def test_passing_trouble_passes():
         assert Queue.objects.resume("mail")
 
 
-def test_in_a_transaction():
-    """It goes with the caller's transaction, and a conflict does not break it."""
+def test_pause_in_transaction():
+    """pause() rolls back with the caller's transaction, and a conflict doesn't break it."""
     with pytest.raises(IntegrityError), transaction.atomic():
         assert Queue.objects.pause("mail")
         raise IntegrityError("as the test asked")
@@ -122,11 +122,11 @@ def test_in_a_transaction():
         assert not Queue.objects.pause("mail")
         assert Queue.objects.resume("mail")
         assert Queue.objects.pause("mail")
-    assert queue().is_paused
+    assert get_queue().is_paused
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_each_database_has_its_own():
+def test_pause_is_per_database():
     JobFactory(queue="mail")
     JobFactory(queue="mail", using="other")
     assert Queue.objects.using("other").pause("mail")
@@ -148,21 +148,21 @@ def test_each_database_has_its_own():
         ("*", "post", ["mail"]),
     ],
 )
-def test_a_paused_queue_is_as_good_as_excluded(queues, exclude, taken):
-    """In every form of a claim; and it is taken again from the resume on."""
+def test_claim_skips_paused_queue(queues, exclude, taken):
+    """Every queue selection skips a paused queue, and includes it again once it is resumed."""
     for name in ("mail", "post"):
         JobFactory(queue=name, priority=5)
     Queue.objects.pause("mail")
     Queue.objects.pause("untaken")
-    found = [job.queue for job in claim(queues=queues, exclude=exclude)]
-    assert found == [name for name in taken if name != "mail"]
+    claimed_queues = [job.queue for job in claim(queues=queues, exclude=exclude)]
+    assert claimed_queues == [name for name in taken if name != "mail"]
     Queue.objects.resume("mail")
-    found = [job.queue for job in claim(queues=queues, exclude=exclude)]
-    assert found == [name for name in taken if name == "mail"]
+    claimed_queues = [job.queue for job in claim(queues=queues, exclude=exclude)]
+    assert claimed_queues == [name for name in taken if name == "mail"]
 
 
-def test_a_pause_that_is_not_committed_yet_stops_no_worker(second_connection):
-    """A claim neither waits for it nor heeds it."""
+def test_uncommitted_pause_does_not_affect_claim(second_connection):
+    """A claim neither waits for the uncommitted pause nor obeys it."""
     if second_connection.vendor == "sqlite":
         pytest.skip("no other connection can write there")
     JobFactory(queue="mail")
@@ -178,22 +178,22 @@ def test_a_pause_that_is_not_committed_yet_stops_no_worker(second_connection):
         second_connection.set_autocommit(True)
 
 
-def test_no_worker_sleeps_until_a_job_of_a_paused_queue_is_due():
+def test_due_in_ignores_paused_queues():
     JobFactory(queue="mail")
     JobFactory(queue="mail", suspect=1)
     JobFactory(queue="mail", scheduled=True, priority=1)
     Queue.objects.pause("mail")
-    assert look() == Claim([], None)
-    assert look(alone=True) == Claim([], None)
+    assert claim_once() == Claim([], None)
+    assert claim_once(alone=True) == Claim([], None)
     JobFactory(queue="post", scheduled=True)
-    found = look()
-    assert found.jobs == []
-    assert 3000 < found.due_in <= 3600
+    result = claim_once()
+    assert result.jobs == []
+    assert 3000 < result.due_in <= 3600
     Queue.objects.resume("mail")
-    assert look().solo_due
+    assert claim_once().solo_due
 
 
-def test_dispatches_are_stored_and_wait():
+def test_dispatch_to_paused_queue_waits_for_resume():
     Queue.objects.pause("mail")
     job = add.using(queue="mail", dedup="k").dispatch(1, 2).job
     assert add.using(queue="mail", dedup="k").dispatch(1, 2).outcome == "skipped"
@@ -203,8 +203,8 @@ def test_dispatches_are_stored_and_wait():
     assert ids(claim()) == [job.pk]
 
 
-def test_what_runs_goes_on_and_what_is_lost_waits():
-    """A job of a paused queue is settled, renewed and recovered like any other."""
+def test_running_jobs_of_paused_queue_continue():
+    """Leases in a paused queue are still renewed, released and recovered."""
     running, lost = JobFactory(queue="mail"), JobFactory(queue="mail", expired=True)
     [held] = claim(1, expired=False)
     Queue.objects.pause("mail")
@@ -220,7 +220,7 @@ def test_what_runs_goes_on_and_what_is_lost_waits():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_drain_says_what_waits_in_paused_queues_and_ends(capsys):
+def test_drain_reports_paused_queues_and_exits(capsys):
     for name, count in [("mail", 2), ("post", 1), ("default", 1)]:
         for _ in range(count):
             add.using(queue=name).dispatch(1, 2)
@@ -228,9 +228,9 @@ def test_a_drain_says_what_waits_in_paused_queues_and_ends(capsys):
     for name in ("mail", "post", "empty"):
         Queue.objects.pause(name)
     call_command("runjobs", "--in-process", "--drain")
-    said = capsys.readouterr().err
-    assert "Draining: 1 job is due." in said
-    assert said.splitlines()[-1] == (
+    stderr = capsys.readouterr().err
+    assert "Draining: 1 job is due." in stderr
+    assert stderr.splitlines()[-1] == (
         "Drained: 1 succeeded. Still waiting: 4 jobs: 4 in paused queues (mail, post)."
     )
     call_command("runjobs", "--in-process", "--drain", "--exclude=post")

@@ -1,4 +1,4 @@
-"""The Python and the commands of docs/workers.md do what the text beside them says."""
+"""Check that the code samples and commands in docs/workers.md work as described."""
 
 import shlex
 
@@ -13,52 +13,54 @@ from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-TEXT = (ROOT / "docs/workers.md").read_text()
-PAUSE, RUN = documents.blocks("python", TEXT)
+WORKERS_PAGE = (ROOT / "docs/workers.md").read_text()
+PAUSE_EXAMPLE, RUN_JOB_EXAMPLE = documents.blocks("python", WORKERS_PAGE)
 
 
-def test_order():
-    """Each row of the table is a selection that does so."""
-    wanted = {
+def test_queue_selection_table():
+    """Each option in the table ranks the queues as documented."""
+    expected = {
         '`--queues "*"` (the default)': [0, 0, 0],
         '`--queues "urgent,*"`': [0, 1, 1],
         '`--queues "*,slow"`': [0, 0, 1],
         "`--queues mail,reports`": [None, 0, None],
         "`--exclude video`": [0, 0, 0],
     }
-    rows = [cells[0] for cells in documents.table("option | the worker takes", TEXT)]
-    assert rows == list(wanted)
-    for row, ranks in wanted.items():
+    rows = [
+        cells[0] for cells in documents.table("option | the worker takes", WORKERS_PAGE)
+    ]
+    assert rows == list(expected)
+    for row, ranks in expected.items():
         option, value = shlex.split(row.strip("`").partition("`")[0])
         selection = QueueSelection.parse(**{option.removeprefix("--"): value})
-        found = [selection.rank(queue) for queue in ("urgent", "mail", "slow")]
-        assert found == ranks, row
+        actual = [selection.rank(queue) for queue in ("urgent", "mail", "slow")]
+        assert actual == ranks, row
     assert QueueSelection.parse(exclude="video").rank("video") is None
 
 
-def test_pause():
-    exec(PAUSE, {})
+def test_pause_example():
+    exec(PAUSE_EXAMPLE, {})
     row = Queue.objects.get()
     assert (row.paused_by, row.resumed_by) == ("ann", "bob")
     assert not row.is_paused
 
 
-def test_run_one_job(capsys):
-    run = RUN.replace("run_job(job.pk)", "ended = run_job(job.pk)")
-    exec(run, found := {"job": tasks.add.dispatch(3, 4).job})
-    assert f'# "{found["ended"]}"' in RUN
-    assert "`runjobs --job 41`" in TEXT
+def test_run_job_example(capsys):
+    run = RUN_JOB_EXAMPLE.replace("run_job(job.pk)", "ended = run_job(job.pk)")
+    exec(run, namespace := {"job": tasks.add.dispatch(3, 4).job})
+    assert f'# "{namespace["ended"]}"' in RUN_JOB_EXAMPLE
+    assert "`runjobs --job 41`" in WORKERS_PAGE
     job = tasks.add.dispatch(1, 2).job
     call_command("runjobs", f"--job={job.pk}")
     job.refresh_from_db()
     assert job.result == 3
 
 
-def test_pause_by_command(capsys):
-    for line in documents.blocks("console", TEXT)[1].splitlines():
-        words = shlex.split(line)
-        assert words[:3] == ["$", "python", "manage.py"]
-        call_command(*words[3:])
-    said = capsys.readouterr().out
-    assert "Paused queue 'mail'." in said and "Resumed queue 'mail'." in said
+def test_pausequeue_command_example(capsys):
+    for line in documents.blocks("console", WORKERS_PAGE)[1].splitlines():
+        argv = shlex.split(line)
+        assert argv[:3] == ["$", "python", "manage.py"]
+        call_command(*argv[3:])
+    output = capsys.readouterr().out
+    assert "Paused queue 'mail'." in output and "Resumed queue 'mail'." in output
     assert Queue.objects.get().reason == "The provider is down."

@@ -1,4 +1,4 @@
-"""Rates and several limits: which jobs start, when, in which order, and what people are told."""
+"""Tests for rate limits and combined limits: start times, order and diagnostics."""
 
 import io
 import uuid
@@ -20,9 +20,9 @@ from tests.support.job_rows import WORKER, claim, ids, row, statements, temporar
 from tests.support.workers import end_leases
 from tests.tasks import add
 
-# Windows are so long that the time which a test takes does not matter.
+# Rate windows are an hour long, so that the test's own duration doesn't matter.
 HOUR = 3600
-ONE, TWO = Rate("k", 1, per=HOUR), Rate("k", 2, per=HOUR)
+ONE_PER_HOUR, TWO_PER_HOUR = Rate("k", 1, per=HOUR), Rate("k", 2, per=HOUR)
 
 
 @pytest.fixture
@@ -32,16 +32,16 @@ def clock(settings):
         yield clock
 
 
-def dispatch(count=1, rate=ONE, **options):
+def dispatch(count=1, rate=ONE_PER_HOUR, **options):
     spec = add.using(rate=rate, **options).spec(1, 2)
-    return [one.job.pk for one in Job.objects.dispatch_many([spec] * count)]
+    return [result.job.pk for result in Job.objects.dispatch_many([spec] * count)]
 
 
-def started(*args, **options):
+def claim_ids(*args, **options):
     return ids(claim(*args, **options))
 
 
-def jobs(pks):
+def jobs_with_ids(pks):
     return Job.objects.filter(pk__in=pks)
 
 
@@ -50,151 +50,151 @@ def settle(job, outcome=None):
     assert settled.verdict.value == "written"
 
 
-# --- The rule
+# --- Rate limiting
 
 
-def test_the_window_slides(clock):
-    assert dispatch(1, TWO) == started()
+def test_rate_uses_sliding_window(clock):
+    assert dispatch(1, TWO_PER_HOUR) == claim_ids()
     clock.move(HOUR / 2)
-    made = dispatch(4, TWO)
-    for pk in made:
-        assert (started(), started()) == ([pk], [])
+    job_ids = dispatch(4, TWO_PER_HOUR)
+    for pk in job_ids:
+        assert (claim_ids(), claim_ids()) == ([pk], [])
         clock.move(HOUR / 4)
-        assert started() == []
+        assert claim_ids() == []
         clock.move(HOUR / 4)
     assert not WaitingJob.objects.exists()
 
 
-def test_waiting_jobs_cost_a_claim_nothing_and_tell_it_how_long_to_sleep():
+def test_waiting_jobs_add_no_queries_and_set_due_in():
     _, *waiting = dispatch(30)
     claim()
     with statements() as sent:
-        found = Job.objects.claim(
+        result = Job.objects.claim(
             QueueSelection(), 5, uuid.uuid4(), WORKER, expired=False
         )
     assert len([sql for sql in sent if "leasequeue" in sql]) == 1
-    assert HOUR / 2 < found.due_in <= HOUR + 0.001
-    states = jobs(waiting).values_list("blocked", "attempts", "claims")
+    assert HOUR / 2 < result.due_in <= HOUR + 0.001
+    states = jobs_with_ids(waiting).values_list("blocked", "attempts", "claims")
     assert set(states) == {(Blocked.AWAITS_TURN, 0, 0)}
 
 
-def test_jobs_start_in_order(clock):
+def test_waiting_jobs_start_in_priority_order(clock):
     _, second, third = dispatch(3)
     claim()
     [urgent] = dispatch(priority=5)
     claim()
-    jobs([third]).change(priority=9)
+    jobs_with_ids([third]).change(priority=9)
     for pk in (third, urgent, second):
         clock.move(HOUR)
         dispatch()
-        assert started() == [pk]
+        assert claim_ids() == [pk]
 
 
-def test_a_newcomer_leaves_room_for_a_job_that_is_not_awake_yet(clock):
+def test_new_job_does_not_overtake_waiting_job(clock):
     _, second = dispatch(2)
     claim()
     clock.move(HOUR)
     line = WaitingLine.objects.get()
     WaitingLine.objects.update(wake_at=line.wake_at + timedelta(days=1))
     dispatch()
-    assert started() == [second]
+    assert claim_ids() == [second]
 
 
-def test_a_clock_that_is_set_back_allows_no_more(clock):
-    assert dispatch(2, TWO) == started()
-    made = dispatch(2, TWO)
+def test_setting_clock_back_allows_no_extra_starts(clock):
+    assert dispatch(2, TWO_PER_HOUR) == claim_ids()
+    job_ids = dispatch(2, TWO_PER_HOUR)
     clock.move(2 * HOUR)
-    assert started(1) == made[:1]
+    assert claim_ids(1) == job_ids[:1]
     clock.ahead = timedelta(0)
-    assert started() == []
+    assert claim_ids() == []
     clock.move(2 * HOUR)
-    assert started() == made[1:]
+    assert claim_ids() == job_ids[1:]
 
 
-def test_starts_count_again_when_the_clock_is_set_back_before_the_next(clock):
+def test_old_starts_count_again_after_clock_is_set_back(clock):
     dispatch(2)
     claim()
     clock.move(2 * HOUR)
-    assert started(queues="other") == []  # which advances the line
+    assert claim_ids(queues="other") == []  # this claim wakes the waiting job
     clock.ahead = timedelta(0)
-    assert started() == []
+    assert claim_ids() == []
 
 
-AGAIN = {
+WAYS_TO_REQUEUE = {
     "retry": lambda job: settle(job, RetryLater(timedelta(0), {"message": "x"})),
     "snooze": lambda job: settle(job, Snoozed(timedelta(0))),
     "stop": lambda job: settle(job, Released()),
     "death": lambda job: Job.objects.release(job.token, death="killed"),
-    "lease": lambda job: end_leases(jobs([job.id])),
-    "forced": lambda job: jobs([job.id]).force_release(),
-    "by hand": lambda job: (settle(job), jobs([job.id]).retry()),
+    "lease": lambda job: end_leases(jobs_with_ids([job.id])),
+    "forced": lambda job: jobs_with_ids([job.id]).force_release(),
+    "by hand": lambda job: (settle(job), jobs_with_ids([job.id]).retry()),
 }
 
 
-@pytest.mark.parametrize("way", AGAIN)
-def test_each_run_is_a_start(clock, way):
-    made = dispatch()
+@pytest.mark.parametrize("way", WAYS_TO_REQUEUE)
+def test_every_run_counts_against_rate(clock, way):
+    job_ids = dispatch()
     [job] = claim()
-    AGAIN[way](job)
-    assert jobs(made).get().blocked == Blocked.NO_BUT_LIMITED
-    assert started() == []
+    WAYS_TO_REQUEUE[way](job)
+    assert jobs_with_ids(job_ids).get().blocked == Blocked.NO_BUT_LIMITED
+    assert claim_ids() == []
     clock.move(HOUR)
-    assert started() == made
+    assert claim_ids() == job_ids
 
 
-def test_limits_hold_for_a_job_that_an_old_release_has_unblocked():
-    made = dispatch(3)
-    jobs(made).update(blocked=0)
-    assert started() == made[:1]
+def test_limits_apply_to_job_unblocked_by_older_release():
+    job_ids = dispatch(3)
+    jobs_with_ids(job_ids).update(blocked=0)
+    assert claim_ids() == job_ids[:1]
     assert not Job.objects.filter(blocked=0).exists()
 
 
-def test_they_are_not_claimed_ahead_nor_overtaken_by_jobs_that_are():
-    made = dispatch(3, Rate("k", 100, per=HOUR), priority=1)
+def test_rate_limited_jobs_are_not_prefetched_or_overtaken():
+    job_ids = dispatch(3, Rate("k", 100, per=HOUR), priority=1)
     plain = dispatch(3, [])
-    assert started(at_once=0) == []
-    assert started(at_once=2) == made[:2]
-    assert started(at_once=2) == made[2:] + plain
+    assert claim_ids(at_once=0) == []
+    assert claim_ids(at_once=2) == job_ids[:2]
+    assert claim_ids(at_once=2) == job_ids[2:] + plain
 
 
-# --- Jobs that leave the line
+# --- Jobs that stop waiting for the rate limit
 
 
 @pytest.mark.parametrize("awake", [False, True])
 @pytest.mark.parametrize("verb", ["cancel", "delete", "delay"])
-def test_the_turn_of_a_job_that_has_left_goes_to_the_next(clock, verb, awake):
+def test_next_job_takes_turn_of_job_that_stopped_waiting(clock, verb, awake):
     _, leaving, last = dispatch(3)
     claim()
     clock.move(HOUR)
     if awake:
-        assert started(queues="other") == []
+        assert claim_ids(queues="other") == []
     if verb == "delay":
-        jobs([leaving]).change(delay=10 * HOUR)
+        jobs_with_ids([leaving]).change(delay=10 * HOUR)
     else:
-        getattr(jobs([leaving]), verb)()
-    assert [one.job_id for one in run_jobs(through=2 if awake else 0)] == [last]
+        getattr(jobs_with_ids([leaving]), verb)()
+    assert [result.job_id for result in run_jobs(through=2 if awake else 0)] == [last]
     assert not WaitingJob.objects.exists()
 
 
-def test_jobs_that_expire_in_line_use_no_start(clock):
+def test_jobs_that_expire_while_waiting_do_not_count_against_rate(clock):
     dispatch(5, expires=HOUR / 2)
     last = dispatch()
     claim()
     clock.move(HOUR)
-    assert [one.job_id for one in run_jobs()] == last
+    assert [result.job_id for result in run_jobs()] == last
 
 
-def test_a_paused_queue_does_not_hold_up_another(clock):
+def test_paused_queue_does_not_block_others_with_same_rate_key(clock):
     dispatch(3, queue="a")
     claim()
     Queue.objects.pause("a")
     for pk in dispatch(2, queue="b"):
-        assert started() == []
+        assert claim_ids() == []
         clock.move(HOUR)
-        assert started() == [pk]
+        assert claim_ids() == [pk]
 
 
-def test_only_lines_without_jobs_and_starts_are_pruned(clock):
+def test_only_waiting_lines_without_jobs_or_recent_starts_are_pruned(clock):
     dispatch(2)
     dispatch(1, Rate("long", 1, per=10 * HOUR))
     dispatch(1, Rate("over", 1, per=HOUR))
@@ -204,83 +204,86 @@ def test_only_lines_without_jobs_and_starts_are_pruned(clock):
     assert {line.key for line in WaitingLine.objects.all()} == {"k", "long"}
 
 
-# --- Several limits
+# --- Multiple limits
 
 
-def test_a_job_that_waits_takes_nothing_of_its_other_limits():
+def test_waiting_job_does_not_consume_its_other_limits():
     dispatch()
     claim()
     other = Rate("other", 1, per=HOUR)
-    dispatch(1, [ONE, other], concurrency="c")
-    assert dispatch(1, other, concurrency="c") == started()
+    dispatch(1, [ONE_PER_HOUR, other], concurrency="c")
+    assert dispatch(1, other, concurrency="c") == claim_ids()
 
 
 @pytest.mark.parametrize("first", ["b", ["a", "b"]])
 @pytest.mark.parametrize("second", ["b", ["c", "b"], ["b", "a"]])
-def test_each_key_is_shared_and_handed_on(first, second):
+def test_any_shared_concurrency_key_blocks_until_released(first, second):
     dispatch(1, [], concurrency=first)
     [job] = claim()
     waiting = dispatch(1, [], concurrency=second)
-    assert started() == []
+    assert claim_ids() == []
     settle(job)
-    assert started() == waiting
+    assert claim_ids() == waiting
 
 
-def test_jobs_with_and_without_a_rate_take_turns_at_their_key(clock):
+def test_jobs_with_and_without_rate_share_concurrency_key_in_order(clock):
     rates = [[], Rate("k", 100, per=HOUR)] * 3
-    made = []
+    job_ids = []
     for rate in rates:
-        made += dispatch(1, rate, concurrency="c")
+        job_ids += dispatch(1, rate, concurrency="c")
         clock.move(1)
-    for pk in made:
+    for pk in job_ids:
         [job] = claim()
         assert job.id == pk
         settle(job)
 
 
-def test_jobs_with_the_same_limits_do_not_wander_between_their_lines(clock):
-    made = dispatch(20, concurrency="c")
+def test_jobs_with_same_limits_do_not_move_between_waiting_lines(clock):
+    job_ids = dispatch(20, concurrency="c")
     [job] = claim()
-    place = WaitingJob.objects.get(job=made[-1])
-    for pk in made[1:4]:
+    waiting_entry = WaitingJob.objects.get(job=job_ids[-1])
+    for pk in job_ids[1:4]:
         clock.move(HOUR)
-        assert started() == started() == []
+        assert claim_ids() == claim_ids() == []
         settle(job)
         [job] = claim()
         assert job.id == pk
-    assert WaitingJob.objects.get(job=made[-1]) == place
+    assert WaitingJob.objects.get(job=job_ids[-1]) == waiting_entry
 
 
-def test_a_customer_at_its_limit_does_not_hold_up_the_others(clock):
+def test_customer_at_limit_does_not_block_other_customers(clock):
     dispatch()
-    dispatch(30, [ONE, Rate("busy", 1, per=100 * HOUR)])
-    [other] = dispatch(1, [ONE, Rate("calm", 1, per=100 * HOUR)])
+    dispatch(30, [ONE_PER_HOUR, Rate("busy", 1, per=100 * HOUR)])
+    [other] = dispatch(1, [ONE_PER_HOUR, Rate("calm", 1, per=100 * HOUR)])
     ran = run_jobs(through=2.5 * HOUR)
     assert (len(ran), ran[-1].job_id) == (3, other)
 
 
-def test_the_first_key_supersedes():
+def test_first_concurrency_key_supersedes():
     keys = [Concurrency("a", supersedes=True), "b"]
     dispatch(1, concurrency=keys)
-    assert dispatch(1, concurrency=keys) == started()
+    assert dispatch(1, concurrency=keys) == claim_ids()
 
 
-# --- Where limits come from
+# --- Sources of limits
 
 
-def test_a_queue_s_rate_is_added_and_stays_with_the_queue(settings):
+def test_queue_rate_only_applies_while_job_is_in_queue(settings):
     settings.LEASEQUEUE = {"QUEUES": {"mail": {"RATE": {"limit": 1, "per": HOUR}}}}
-    made = dispatch(2, [], queue="mail") + dispatch(2, queue="mail")
-    assert started() == made[:1]
-    jobs(made).change(queue="other")
-    assert sorted(started()) == made[1:3]
-    assert jobs(made[1:2]).values_list("limits", "blocked").get() == (None, 0)
-    jobs(dispatch(1, [])).change(queue="mail")
-    assert started() == []
+    job_ids = dispatch(2, [], queue="mail") + dispatch(2, queue="mail")
+    assert claim_ids() == job_ids[:1]
+    jobs_with_ids(job_ids).change(queue="other")
+    assert sorted(claim_ids()) == job_ids[1:3]
+    assert jobs_with_ids(job_ids[1:2]).values_list("limits", "blocked").get() == (
+        None,
+        0,
+    )
+    jobs_with_ids(dispatch(1, [])).change(queue="mail")
+    assert claim_ids() == []
 
 
 @pytest.mark.parametrize("verb", ["change", "replace"])
-def test_new_arguments_make_new_keys(verb):
+def test_changing_arguments_recomputes_rate_key(verb):
     rate = Rate("api:{customer}", 1, per=HOUR)
     with temporary_task(lambda customer: None, name="call", rate=rate) as call:
         call.dispatch(1)
@@ -288,70 +291,70 @@ def test_new_arguments_make_new_keys(verb):
         job = once.dispatch(1).job
         claim()
         if verb == "change":
-            jobs([job.pk]).change(args=[2])
+            jobs_with_ids([job.pk]).change(args=[2])
         else:
             once.dispatch(2)
     assert row(job)["limits"] == [{"key": "api:2", "limit": 1, "per": HOUR}]
-    assert started() == [job.pk]
+    assert claim_ids() == [job.pk]
 
 
-def test_new_arguments_do_not_loosen_a_limit_whose_key_stays():
+def test_changing_arguments_keeps_limit_if_key_is_unchanged():
     rate = Rate("api:{customer}", 100, per=HOUR)
     with temporary_task(lambda customer, page: None, name="call", rate=rate) as call:
         slow = call.using(rate=Rate("api:7", 1, per=HOUR))
-        made = [slow.dispatch(7, page).job.pk for page in (1, 2)]
-        assert jobs(made).change(args=[7, 3]).changed == set(made)
-    assert started() == made[:1]
+        job_ids = [slow.dispatch(7, page).job.pk for page in (1, 2)]
+        assert jobs_with_ids(job_ids).change(args=[7, 3]).changed == set(job_ids)
+    assert claim_ids() == job_ids[:1]
 
 
-def test_after_a_group():
+def test_rate_applies_to_jobs_waiting_for_group():
     dispatch(1, [], group="g")
-    made = dispatch(2, after_group="g")
-    assert jobs(made).first().after_group == "g"
+    job_ids = dispatch(2, after_group="g")
+    assert jobs_with_ids(job_ids).first().after_group == "g"
     Job.objects.start_left_behind()
     [job] = claim()
     settle(job)
     Job.objects.start_after_groups()
-    assert {job.blocked for job in jobs(made)} == {Blocked.NO_BUT_LIMITED}
-    assert started() == made[:1]
+    assert {job.blocked for job in jobs_with_ids(job_ids)} == {Blocked.NO_BUT_LIMITED}
+    assert claim_ids() == job_ids[:1]
 
 
-def test_followers():
-    made = dispatch(2, after=dispatch(1, []))
+def test_rate_applies_to_followers():
+    job_ids = dispatch(2, after=dispatch(1, []))
     [job] = claim()
     settle(job)
     Job.objects.start_after_groups()
-    assert {job.blocked for job in jobs(made)} == {Blocked.NO_BUT_LIMITED}
-    assert [one.job_id for one in run_jobs()] == made[:1]
-    assert [one.job_id for one in run_jobs(through=HOUR + 1)] == made[1:]
+    assert {job.blocked for job in jobs_with_ids(job_ids)} == {Blocked.NO_BUT_LIMITED}
+    assert [result.job_id for result in run_jobs()] == job_ids[:1]
+    assert [result.job_id for result in run_jobs(through=HOUR + 1)] == job_ids[1:]
 
 
-# --- What people see
+# --- Diagnostics
 
 
-def test_why_show_and_figures(clock):
+def test_why_show_and_statistics_report_rate_limit(clock):
     first, second = dispatch(2, concurrency="c")
     claim()
     rate, slot, *_ = Job.objects.why(second)
-    opens = jobs([first]).get().last_attempted_at + timedelta(hours=1)
+    opens = jobs_with_ids([first]).get().last_attempted_at + timedelta(hours=1)
     assert rate.data == {"key": "k", "limit": 1, "per": HOUR, "at": opens}
     assert "rate limit “k”: at most 1 job starts in 3600 s" in rate.sentence
     assert slot.data == {"key": "c", "limit": 1, "jobs": [first]}
     call_command("jobs", "show", str(second), stdout=(out := io.StringIO()))
     assert '"per": 3600' in out.getvalue()
-    end_leases(jobs([first]))
+    end_leases(jobs_with_ids([first]))
     clock.move(HOUR)
     assert Job.objects.why(second)[0].kind == "in_line"
     [queue] = current.queues("default", []).queues
     assert (queue.blocked, queue.ready, queue.oldest_ready) == (1, 0, None)
-    claim(queues="other")  # wakes it
+    claim(queues="other")  # wakes the second job
     [queue] = current.queues("default", []).queues
     assert (queue.blocked, queue.ready) == (0, 1) and queue.oldest_ready < 600
 
 
-def test_the_health_check_asks_for_a_worker_once_a_job_could_start(clock):
+def test_health_check_only_needs_worker_once_job_could_start(clock):
     def problems():
-        return [one.kind for one in health("default", Limits()).problems]
+        return [result.kind for result in health("default", Limits()).problems]
 
     dispatch(2)
     assert problems() == ["workers"]
@@ -363,7 +366,7 @@ def test_the_health_check_asks_for_a_worker_once_a_job_could_start(clock):
     assert problems() == []
 
 
-def test_the_admin_shows_limits_and_the_wait(admin_client):
+def test_admin_shows_limits_and_waiting_state(admin_client):
     _, second = dispatch(2)
     claim()
     assert "waiting for a limit" in admin_client.get("/admin/leasequeue/job/").text
@@ -373,7 +376,7 @@ def test_the_admin_shows_limits_and_the_wait(admin_client):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_run_job_counts_and_keeps_the_limit():
+def test_run_job_counts_against_and_respects_rate():
     first, second = dispatch(2)
     assert run_job(second) == "succeeded"
     with pytest.raises(JobNotRunnable, match="“k”: at most 1 job starts in 3600 s"):
@@ -381,7 +384,7 @@ def test_run_job_counts_and_keeps_the_limit():
 
 
 @pytest.mark.parametrize(
-    ("given", "keys"),
+    ("options", "keys"),
     [
         ({}, ["task"]),
         ({"rate": []}, []),
@@ -393,23 +396,23 @@ def test_run_job_counts_and_keeps_the_limit():
         ),
     ],
 )
-def test_a_schedule_gives_its_jobs_limits(given, keys):
+def test_schedule_passes_limits_to_its_jobs(options, keys):
     def report():
         pass
 
-    with temporary_task(report, rate=Rate("task", 1, per=1)) as made:
-        Schedule.objects.put("report", made, every(hours=1), **given)
+    with temporary_task(report, rate=Rate("task", 1, per=1)) as task:
+        Schedule.objects.put("report", task, every(hours=1), **options)
         run_jobs(schedules=True, through=1.5 * HOUR)
-        [job] = Job.objects.of_task(made)
-    assert sorted(one["key"] for one in job.limits or ()) == keys
+        [job] = Job.objects.of_task(task)
+    assert sorted(limit["key"] for limit in job.limits or ()) == keys
 
 
-def test_a_schedule_checks_its_rate_at_once():
+def test_schedule_validates_rate_immediately():
     with pytest.raises(TypeError, match="rate must be a Rate"):
         every(hours=1, rate="10/m")
 
 
-def test_usual_mistakes_get_a_hint():
+def test_common_mistakes_get_hints():
     with pytest.raises(TypeError, match=r"Concurrency\('key', limit=3\)"):
         add.using(concurrency=3).dispatch(1, 2)
     with pytest.raises(TypeError, match=r"rate_limit.*'rate'"):

@@ -1,4 +1,4 @@
-"""The Python of README and docs/tasks.md is run, and does what the text beside it says."""
+"""Run the code samples of the README and docs/tasks.md and check their results."""
 
 import sys
 from types import ModuleType
@@ -14,29 +14,32 @@ from django_leasequeue.tasks import registry
 from tests.support import documents
 
 pytestmark = pytest.mark.django_db(transaction=True)
-BOTH = documents.TEXT + documents.TASKS_PAGE
+README_AND_TASKS_PAGE = documents.TEXT + documents.TASKS_PAGE
 
 
 @pytest.fixture
 def tasks(monkeypatch):
-    """The module that both call shop.tasks, with everything that it puts there."""
+    """Return the module that the docs call shop.tasks, with all the sample tasks in it."""
     monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
-    # Under this name workers would find it, as they would shop.tasks in a shop.
+    # Workers accept tasks from a module with this name, as they would from shop.tasks
+    # in a real project.
     module = ModuleType("tests.tasks.readme")
     monkeypatch.setitem(sys.modules, "shop.tasks", module)
-    for snippet in documents.snippets(documents.TASKS, text=BOTH):
+    for snippet in documents.snippets(documents.TASKS, text=README_AND_TASKS_PAGE):
         exec(snippet.code, vars(module))
     return module
 
 
 @pytest.fixture
-def names(tasks):
-    """What is there once their other Python has run, beside its tasks."""
-    found = dict(vars(tasks))
-    for snippet in documents.snippets(documents.SIGN_UP, documents.ANYWHERE, text=BOTH):
+def sample_globals(tasks):
+    """Run the remaining samples and return their namespace, including the sample tasks."""
+    namespace = dict(vars(tasks))
+    for snippet in documents.snippets(
+        documents.SIGN_UP, documents.ANYWHERE, text=README_AND_TASKS_PAGE
+    ):
         code = snippet.code.replace('"shop.tasks.', '"tests.tasks.readme.')
-        exec(code, found)
-    return found
+        exec(code, namespace)
+    return namespace
 
 
 def drain():
@@ -46,42 +49,44 @@ def drain():
         return error
 
 
-def test_what_is_dispatched(names):
+def test_samples_dispatch_documented_jobs(sample_globals):
     jobs = list(Job.objects.order_by("pk"))
-    names_of = [job.task.rpartition(".")[2] for job in jobs]
-    assert names_of == ["send_welcome", "index", "fetch_prices"] + ["build_report"] * 6
+    task_names = [job.task.rpartition(".")[2] for job in jobs]
+    assert (
+        task_names == ["send_welcome", "index", "fetch_prices"] + ["build_report"] * 6
+    )
     welcome, indexed, prices, _, delayed, new_year, first, slow, described = jobs
     assert (indexed.dedup_id, indexed.suppressed) == ("index:7", 1)
     assert indexed.status == Status.CANCELLED
     assert (prices.queue, prices.priority, prices.max_attempts) == ("slow", 20, 4)
     assert prices.run_at > prices.created_at
     assert welcome.queue == "mail" and welcome.max_attempts == 5
-    assert welcome.args == [names["user"].pk]
-    assert welcome.dedup_id == f"welcome:{names['user'].pk}"
+    assert welcome.args == [sample_globals["user"].pk]
+    assert welcome.dedup_id == f"welcome:{sample_globals['user'].pk}"
     assert delayed.priority == 20 and delayed.run_at > delayed.created_at
-    assert new_year.run_at == names["new_year"]
+    assert new_year.run_at == sample_globals["new_year"]
     assert (first.queue, slow.queue) == ("reports", "slow")
     assert (first.priority, first.max_attempts) == (-10, 4)
     assert described.meta == {"asked_by": "ann"}
 
 
-def test_what_is_run(names, capsys):
+def test_dispatched_sample_jobs_run(sample_globals, capsys):
     assert drain() is None
     later = Job.objects.pending()
-    assert later.count() == 3  # in a minute, in an hour, and in 2050
+    assert later.count() == 3  # due in a minute, in an hour, and in 2050
     assert "Welcome, ann!" in capsys.readouterr().out
-    report = names["job"]
+    report = sample_globals["job"]
     report.refresh_from_db()
     assert report.result == "Report of 2046"
 
 
-def test_how_a_run_ends(names):
-    charge = names["charge"]
+def test_sample_task_outcomes(sample_globals):
+    charge = sample_globals["charge"]
     jobs = {
         answer: charge.dispatch(answer).job
         for answer in ["paid", "busy", "no such card", "paid in cash", "closed"]
     }
-    renamed = names["rename"].dispatch(names["user"].pk, "anna").job
+    renamed = sample_globals["rename"].dispatch(sample_globals["user"].pk, "anna").job
     assert "1 job failed" in str(drain())
     for job in [*jobs.values(), renamed]:
         job.refresh_from_db()
@@ -95,11 +100,11 @@ def test_how_a_run_ends(names):
     }
     assert jobs["busy"].errors[0]["exception_class"].endswith("Retry")
     assert renamed.status == Status.SUCCEEDED
-    names["user"].refresh_from_db()
-    assert names["user"].username == "anna"
+    sample_globals["user"].refresh_from_db()
+    assert sample_globals["user"].username == "anna"
 
 
-def test_settings(settings):
+def test_settings_example(settings):
     example = documents.TEXT.partition("`LEASEQUEUE = ")[2].partition("`")[0]
     settings.LEASEQUEUE = eval(example)
     assert conf.problems() == []
@@ -107,12 +112,12 @@ def test_settings(settings):
     assert (conf.lease("video"), conf.lease("mail")) == (3600, 300)
 
 
-def test_options_for_sqlite(tmp_path):
+def test_sqlite_options_example(tmp_path):
     (snippet,) = documents.snippets(documents.SETTINGS)
     default = {"ENGINE": "django.db.backends.sqlite3", "NAME": tmp_path / "db.sqlite3"}
-    there = {"DATABASES": {"default": default}, "INSTALLED_APPS": []}
-    exec(snippet.code, there)
-    handler = type(connections)(there["DATABASES"])
+    namespace = {"DATABASES": {"default": default}, "INSTALLED_APPS": []}
+    exec(snippet.code, namespace)
+    handler = type(connections)(namespace["DATABASES"])
     try:
         with handler["default"].cursor() as cursor:
             cursor.execute("PRAGMA journal_mode")

@@ -1,4 +1,4 @@
-"""Jobs whose rows the database refuses to change, as by a trigger of the project's."""
+"""Tests for jobs whose rows the database won't change, e.g. due to a user's trigger."""
 
 import uuid
 
@@ -15,9 +15,9 @@ from tests import tasks
 from tests.support.factories import JobFactory
 from tests.support.job_rows import WORKER, claim, ids, row
 
-# Of the rows of one group.
-REFUSED = "refused"
-MAKE = {
+# The trigger rejects any UPDATE or DELETE of the jobs in this group.
+REJECTED_GROUP = "refused"
+CREATE_TRIGGER_SQL = {
     "postgresql": [
         "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN "
         "IF OLD.\"group\" = 'refused' THEN RAISE EXCEPTION 'it stays'; END IF; "
@@ -37,7 +37,7 @@ MAKE = {
         for verb in ("update", "delete")
     ],
 }
-DROP = {
+DROP_TRIGGER_SQL = {
     "postgresql": ["DROP FUNCTION refuse CASCADE"],
     "mysql": ["DROP TRIGGER refuse_update", "DROP TRIGGER refuse_delete"],
     "sqlite": ["DROP TRIGGER refuse_update", "DROP TRIGGER refuse_delete"],
@@ -46,30 +46,30 @@ DROP = {
 
 @pytest.fixture(scope="module", autouse=True)
 def trigger(django_db_setup, django_db_blocker):
-    """Once for all, since MySQL commits at each such statement."""
+    """Create the trigger once per module, since DDL causes an implicit commit on MySQL."""
     with django_db_blocker.unblock():
-        for sql in MAKE[connection.vendor]:
-            run(sql)
+        for sql in CREATE_TRIGGER_SQL[connection.vendor]:
+            execute_sql(sql)
         yield
-        for sql in DROP[connection.vendor]:
-            run(sql)
+        for sql in DROP_TRIGGER_SQL[connection.vendor]:
+            execute_sql(sql)
 
 
 @pytest.fixture(autouse=True)
-def forgotten():
-    """After a rollback, SQLite gives the same ids again."""
+def clear_rejected_ids():
+    """Clear the cache of rejected job ids, since SQLite reuses ids after a rollback."""
     yield
     refused_rows._refused.clear()
 
 
-def run(sql):
+def execute_sql(sql):
     with connection.cursor() as cursor:
         cursor.execute(sql)
 
 
-def test_a_claim_takes_the_others(caplog):
-    """Among them one with a concurrency key, and those of other lanes."""
-    bad = JobFactory(group=REFUSED, priority=5)
+def test_claim_skips_rejected_row(caplog):
+    """The other jobs are claimed, even with a concurrency key or another queue or priority."""
+    bad = JobFactory(group=REJECTED_GROUP, priority=5)
     good = [
         JobFactory(priority=5),
         JobFactory(concurrency_key="a"),
@@ -80,60 +80,62 @@ def test_a_claim_takes_the_others(caplog):
     assert ids(claim(4)) == ids(good)
     assert f"to these jobs: {bad.pk}. They are skipped" in caplog.text
     assert "it stays" in caplog.text
-    # From then on it is left out, and no worker waits for it as for one that is due.
+    # Later claims exclude the rejected job, and don't report it as due.
     later = JobFactory(priority=5)
     assert ids(claim(4)) == [later.pk]
-    found = Job.objects.claim(QueueSelection.parse("*"), 4, uuid.uuid4(), WORKER)
-    assert (found.jobs, found.due_in) == ([], None)
+    result = Job.objects.claim(QueueSelection.parse("*"), 4, uuid.uuid4(), WORKER)
+    assert (result.jobs, result.due_in) == ([], None)
     assert caplog.text.count("rejected updates") == 1
 
 
-def test_past_leases_of_the_others_are_recovered():
-    bad, *good = (JobFactory(expired=True, group=g) for g in (REFUSED, None, None))
+def test_lease_recovery_skips_rejected_row():
+    bad, *good = (
+        JobFactory(expired=True, group=g) for g in (REJECTED_GROUP, None, None)
+    )
     assert claim(1) != []
     assert {row(job)["recoveries"] for job in good} == {1}
     assert row(bad)["status"] == Status.RUNNING
 
 
-def test_the_next_of_its_key_and_the_others_of_its_group_start():
-    """Though it comes first."""
+def test_unblocking_skips_rejected_row():
+    """Jobs waiting for a slot or a group start although the rejected job is ahead of them."""
     waiting = [
         JobFactory(group=group, concurrency_key="a", blocked=Blocked.AWAITS_SLOT)
-        for group in (REFUSED, None)
+        for group in (REJECTED_GROUP, None)
     ]
     slots.make_rows(Job.objects.all(), {"a"})
     Job.objects.call_forgotten()
     assert ids(claim()) == [waiting[1].pk]
     after = [
         tasks.add.using(group=group, after_group="none").dispatch(1, 1).job
-        for group in (REFUSED, None)
+        for group in (REJECTED_GROUP, None)
     ]
     Job.objects.filter(group=None, pk=after[1].pk).update(blocked=Blocked.AWAITS_GROUP)
     Job.objects.start_after_groups()
     assert ids(claim()) == [after[1].pk]
 
 
-def held_together():
-    """Return a token, and the jobs that it holds, the first of which can't be changed."""
+def create_jobs_with_shared_token():
+    """Return a token and three jobs leased with it. The trigger protects the first job."""
     token = uuid.uuid4()
-    groups = (REFUSED, None, None)
+    groups = (REJECTED_GROUP, None, None)
     return token, [
         JobFactory(leased=True, processing_token=token, group=group) for group in groups
     ]
 
 
-def test_the_others_are_renewed_and_given_back():
-    token, [bad, *good] = held_together()
+def test_renew_and_release_skip_rejected_row():
+    token, [bad, *good] = create_jobs_with_shared_token()
     renewed, lost, busy = Job.objects.renew(token)
     assert (renewed, lost, busy) == ({*ids(good)}, set(), {bad.pk})
     assert Job.objects.release(token) == {*ids(good)}
     assert row(bad)["processing_token"] == token
 
 
-def test_the_others_are_pruned(settings):
+def test_prune_skips_rejected_row(settings):
     settings.LEASEQUEUE = {"RETENTION": 0}
     registry.names()
-    bad = JobFactory(succeeded=True, group=REFUSED)
+    bad = JobFactory(succeeded=True, group=REJECTED_GROUP)
     JobFactory.create_batch(3, succeeded=True)
     assert Job.objects.prune() == {"succeeded": 3}
     assert [*Job.objects.all()] == [bad]

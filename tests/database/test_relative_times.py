@@ -1,4 +1,4 @@
-"""relative_times: `jobs` reports the instant that it understood, and refuses a lookalike."""
+"""Tests that the `jobs` command prints the times it parsed and rejects ambiguous numbers."""
 
 import json
 import re
@@ -19,18 +19,18 @@ pytestmark = pytest.mark.django_db
 DAY = 86400
 
 
-def finished(seconds_ago):
+def create_finished_job(seconds_ago):
     at = DatabaseNow(-seconds_ago)
     return JobFactory(failed=True, created_at=at, finished_at=at).pk
 
 
-def remaining():
+def remaining_ids():
     return sorted(Job.objects.values_list("pk", flat=True))
 
 
 @pytest.mark.parametrize("flag", ["--until", "--since", "--older-than"])
 def test_a_number_that_looks_like_a_date_deletes_nothing(flag):
-    jobs = [finished(400 * DAY), finished(0)]
+    jobs = [create_finished_job(400 * DAY), create_finished_job(0)]
     for text, reading in {
         "23.12": "a date",
         "2026": "a year",
@@ -44,16 +44,16 @@ def test_a_number_that_looks_like_a_date_deletes_nothing(flag):
         assert caught.value.returncode == 2
         assert f"could be {reading} or a number of seconds" in str(caught.value)
         assert f"write {flag} {text}s" in str(caught.value)
-    assert remaining() == jobs
+    assert remaining_ids() == jobs
 
 
-@pytest.mark.parametrize("verb", CHANGES)
-def test_every_verb_that_changes_jobs_refuses_it(verb):
+@pytest.mark.parametrize("subcommand", CHANGES)
+def test_every_modifying_subcommand_rejects_ambiguous_number(subcommand):
     with pytest.raises(CommandError, match="could be a date"):
-        call_command("jobs", verb, until="23.12", yes=True)
+        call_command("jobs", subcommand, until="23.12", yes=True)
 
 
-def test_a_delay_that_looks_like_a_timestamp_is_refused():
+def test_delay_that_looks_like_a_timestamp_is_rejected():
     with pytest.raises(CommandError, match=r"Unix timestamp .* write --run-at"):
         call_command("jobs", "change", "1", "--delay=1798275637", "--yes")
 
@@ -68,15 +68,15 @@ def test_an_ordinary_delay_in_seconds_is_accepted(text):
 
 
 @pytest.mark.parametrize("option", ["--delay=24.1", "--older-than=1.5"])
-def test_other_decimals_could_be_dates(option):
+def test_decimals_that_could_be_dates_are_rejected(option):
     with pytest.raises(CommandError, match="could be a date"):
         call_command("jobs", "change", "1", option, "--yes")
 
 
-@pytest.mark.parametrize("verb", ["list", "stats"])
-def test_a_verb_that_only_reads_warns(verb, capsys):
-    finished(0)
-    call_command("jobs", verb, "--since=2026", "--json")
+@pytest.mark.parametrize("subcommand", ["list", "stats"])
+def test_read_only_subcommand_warns_about_ambiguous_number(subcommand, capsys):
+    create_finished_job(0)
+    call_command("jobs", subcommand, "--since=2026", "--json")
     out, err = capsys.readouterr()
     assert json.loads(out)
     assert re.search(r"could be a year .* read as seconds", err)
@@ -84,27 +84,27 @@ def test_a_verb_that_only_reads_warns(verb, capsys):
 
 @pytest.mark.parametrize("text", ["2026s", "3600", "1.5h", "1d"])
 def test_documented_durations_still_delete(text):
-    _, new = finished(2 * DAY), finished(0)
+    _, new = create_finished_job(2 * DAY), create_finished_job(0)
     call_command("jobs", "delete", "--older-than", text, "--yes", verbosity=0)
-    assert remaining() == [new]
+    assert remaining_ids() == [new]
 
 
-def test_an_instant_is_reported_in_the_current_time_zone(capsys):
+def test_cutoff_is_printed_in_the_current_time_zone(capsys):
     with timezone.override("Europe/Berlin"):
         call_command("jobs", "delete", "--until=2001-07-01T08:00Z", "--yes")
     assert "Only jobs before 2001-07-01 10:00:00 CEST, " in capsys.readouterr().out
 
 
-def test_with_json_the_instant_goes_to_stderr(capsys):
-    old = finished(DAY)
+def test_cutoff_is_printed_to_stderr_with_json(capsys):
+    old = create_finished_job(DAY)
     call_command("jobs", "delete", "--older-than=6m", "--yes", "--json")
     out, err = capsys.readouterr()
     assert [old] in json.loads(out).values()
     assert re.fullmatch(r"Only jobs dispatched before .+, 6 minutes ago \S+\n", err)
 
 
-def test_the_instant_is_reported_before_the_question_and_stays(capsys, monkeypatch):
-    old, _ = finished(2 * DAY), finished(DAY // 2)
+def test_cutoff_is_printed_and_fixed_before_the_prompt(capsys, monkeypatch):
+    old, _ = create_finished_job(2 * DAY), create_finished_job(DAY // 2)
     monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
     with moving_clock() as clock:
 
@@ -115,7 +115,7 @@ def test_the_instant_is_reported_before_the_question_and_stays(capsys, monkeypat
 
         monkeypatch.setattr("builtins.input", confirm_much_later)
         call_command("jobs", "delete", "--since=1d", verbosity=0)
-    assert remaining() == [old]
+    assert remaining_ids() == [old]
 
 
 def test_a_new_due_time_is_reported(capsys):
@@ -129,7 +129,7 @@ def test_a_new_due_time_is_reported(capsys):
 
 
 @pytest.mark.parametrize("age", ["1d", DAY, timedelta(days=1)])
-def test_keywords_of_call_command(age):
-    _, new = finished(2 * DAY), finished(0)
+def test_call_command_keyword_arguments(age):
+    _, new = create_finished_job(2 * DAY), create_finished_job(0)
     call_command("jobs", "delete", older_than=age, status="failed", yes=True)
-    assert remaining() == [new]
+    assert remaining_ids() == [new]

@@ -1,4 +1,4 @@
-"""Remove: the rows of jobs that wait or have ended go, and no others."""
+"""Tests for remove(), which deletes pending and finished jobs but not running ones."""
 
 import datetime as dt
 
@@ -9,7 +9,7 @@ from django_leasequeue.jobs import batching
 from django_leasequeue.jobs import remove as remove_module
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.models import GroupWait, Job, Step
-from tests.admin.pages import step_of
+from tests.admin.pages import create_step
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, ids, row, table
 from tests.tasks import add
@@ -19,21 +19,21 @@ BEFORE = DatabaseNow(-dt.timedelta(minutes=5))
 
 
 def remove(*jobs):
-    done = Job.objects.filter(pk__in=ids(jobs)).remove()
-    return {kind: found for kind, found in done._asdict().items() if found}
+    result = Job.objects.filter(pk__in=ids(jobs)).remove()
+    return {kind: job_ids for kind, job_ids in result._asdict().items() if job_ids}
 
 
-def test_what_waits_or_has_ended_goes():
-    """With its steps; what runs stays, whether its lease lasts or not, and is told."""
+def test_remove_deletes_pending_and_finished_jobs():
+    """Steps are deleted too. Running jobs are kept and reported, even with an expired lease."""
     kinds = ("scheduled", "succeeded", "failed", "cancelled")
-    going = [JobFactory(), *(JobFactory(**{kind: True}) for kind in kinds)]
+    removable = [JobFactory(), *(JobFactory(**{kind: True}) for kind in kinds)]
     running = [JobFactory(leased=True), JobFactory(expired=True)]
-    for job in (*going, *running):
-        step_of(job, name="a")
+    for job in (*removable, *running):
+        create_step(job, name="a")
     other = JobFactory()
     before = {job.pk: row(job) for job in (*running, other)}
-    assert remove(*going, *running) == {
-        "removed": set(ids(going)),
+    assert remove(*removable, *running) == {
+        "removed": set(ids(removable)),
         "running": set(ids(running)),
     }
     assert table() == before
@@ -41,8 +41,8 @@ def test_what_waits_or_has_ended_goes():
     assert not hasattr(Job.objects, "remove")
 
 
-def test_what_a_window_holds_stays_and_is_told():
-    """Else its id would be free before the window is over. An id without one goes along."""
+def test_remove_keeps_and_reports_job_in_dedup_window():
+    """Removing the job would free its dedup id early. An id without a window is freed."""
     values = {"dedup_id": "a", "dedup_ttl": dt.timedelta(minutes=5)}
     held = JobFactory(succeeded=True, **values, dedup_until=LATER)
     over = JobFactory(succeeded=True, **{**values, "dedup_id": "b"}, dedup_until=BEFORE)
@@ -57,19 +57,21 @@ def test_what_a_window_holds_stays_and_is_told():
     assert not Job.objects.dispatch(add, [1, 2], dedup="a").added
 
 
-def test_in_steps_and_what_is_gone(monkeypatch):
+def test_remove_works_in_batches_and_reports_missing_jobs(monkeypatch):
     monkeypatch.setattr(batching, "ROWS", 2)
     jobs = JobFactory.create_batch(5, failed=True)
     gone_id = jobs[0].pk
     selection = Selection(Job.objects.all()._everything(), Job.objects.all())
     jobs[0].delete()
-    done = remove_module.remove(selection)
-    assert done == (set(ids(jobs[1:])), set(), set(), set(), {gone_id})
+    result = remove_module.remove(selection)
+    assert result == (set(ids(jobs[1:])), set(), set(), set(), {gone_id})
     assert table() == {}
 
 
-def test_a_group_is_done_without_it(django_capture_on_commit_callbacks):
-    """What waits for the group may start; a job that waits for one goes with its wait."""
+def test_removing_last_group_member_unblocks_waiting_job(
+    django_capture_on_commit_callbacks,
+):
+    """Removing a job that waits for a group also deletes its GroupWait row."""
     first, _ = Job.objects.dispatch(add, [1, 2], group="g")
     follower, _ = Job.objects.dispatch(add, [1, 2], after_group="g")
     other, _ = Job.objects.dispatch(add, [1, 2], after_group="g")
@@ -80,15 +82,17 @@ def test_a_group_is_done_without_it(django_capture_on_commit_callbacks):
     assert not GroupWait.objects.exists()
 
 
-def test_who_waits_for_its_key_is_called(django_capture_on_commit_callbacks):
-    """As the one that was to try next is removed while another waits."""
-    every = [
+def test_remove_wakes_next_job_waiting_for_concurrency_key(
+    django_capture_on_commit_callbacks,
+):
+    """When the next job for a key is removed, another waiting job takes its place."""
+    jobs = [
         Job.objects.dispatch(add, [1, number], concurrency="k").job
         for number in range(3)
     ]
     [held] = claim()
     assert claim() == []
-    waiting = [job for job in every if job.pk != held.id]
+    waiting = [job for job in jobs if job.pk != held.id]
     with django_capture_on_commit_callbacks(execute=True):
         Job.objects.filter(pk=held.id).force_release()
     with django_capture_on_commit_callbacks(execute=True):

@@ -1,4 +1,4 @@
-"""Prune: what the rules of retention keep, what goes, and in which steps."""
+"""Tests for prune(): retention rules, dedup windows and batching."""
 
 import pytest
 
@@ -20,14 +20,14 @@ from tests.support.token_guard import guarded
 from tests.tasks import add
 
 DAY = 24 * 3600
-# As the factories name it: a row of it is of a registered task.
-ADD = "tests.tasks.add"
-# One that no process knows.
-GONE = "shop.tasks.removed_long_ago"
+# The registered task that JobFactory uses by default.
+REGISTERED_TASK = "tests.tasks.add"
+# A task name that isn't registered.
+UNREGISTERED_TASK = "shop.tasks.removed_long_ago"
 
 
-def finished(status="succeeded", *, ago=0, **fields):
-    """A job that finished so many seconds ago."""
+def create_finished_job(status="succeeded", *, ago=0, **fields):
+    """Create a job that finished `ago` seconds ago."""
     return JobFactory(**{status: True}, finished_at=DatabaseNow(-ago), **fields)
 
 
@@ -37,21 +37,21 @@ def prune(settings=None, rules=None, **options):
     return dict(Job.objects.prune(**options))
 
 
-# --- Ages
+# --- Retention by age
 
 
 @pytest.mark.parametrize(
     "status, days", [("succeeded", 1), ("failed", 30), ("cancelled", 30)]
 )
-def test_the_default_ages(status, days):
-    finished(status, ago=days * DAY + 60)
-    young = finished(status, ago=days * DAY - 60)
+def test_default_retention_ages(status, days):
+    create_finished_job(status, ago=days * DAY + 60)
+    young = create_finished_job(status, ago=days * DAY - 60)
     assert prune() == {status: 1}
     assert set(table()) == {young.pk}
 
 
-def test_what_has_not_finished_is_never_removed(settings):
-    """Whatever its age, even where nothing is kept."""
+def test_unfinished_jobs_are_never_pruned(settings):
+    """Unfinished jobs are kept at any age, even with a retention of 0."""
     old = {"created_at": DatabaseNow(-900 * DAY), "run_at": DatabaseNow(-900 * DAY)}
     JobFactory(**old)
     JobFactory(**old, leased=True)
@@ -64,7 +64,7 @@ def test_what_has_not_finished_is_never_removed(settings):
 
 
 @pytest.mark.parametrize(
-    "rules, left",
+    "rules, expected_remaining",
     [
         ({"RETENTION": None}, {"succeeded", "failed", "cancelled"}),
         ({"RETENTION": {"succeeded": None}}, {"succeeded"}),
@@ -75,30 +75,32 @@ def test_what_has_not_finished_is_never_removed(settings):
         ({"RETENTION": {"age": 500 * DAY}}, {"succeeded", "failed", "cancelled"}),
     ],
 )
-def test_rules_by_status(settings, rules, left):
+def test_retention_by_status(settings, rules, expected_remaining):
     for status in ("succeeded", "failed", "cancelled"):
-        finished(status, ago=400 * DAY)
+        create_finished_job(status, ago=400 * DAY)
     prune(settings, rules)
-    assert {values["status"] for values in table().values()} == left
+    assert {values["status"] for values in table().values()} == expected_remaining
 
 
-def test_the_task_comes_before_its_queue_and_that_before_the_project(settings):
-    """Status by status: what the one does not say the next one does."""
+def test_task_retention_overrides_queue_which_overrides_project(settings):
+    """Precedence is per status: a status without a rule falls back to the next level."""
     settings.LEASEQUEUE = {
         "RETENTION": {"succeeded": 3 * DAY},
         "QUEUES": {"mail": {"RETENTION": {"succeeded": 2 * DAY, "failed": 2 * DAY}}},
     }
 
     def mine():
-        """A task."""
+        """A task with its own retention."""
 
     ages = [DAY, 2 * DAY, 3 * DAY, 30 * DAY]
     with temporary_task(mine, name="tests.mine", retention={"succeeded": DAY}):
-        for task in ("tests.mine", ADD, GONE):
+        for task in ("tests.mine", REGISTERED_TASK, UNREGISTERED_TASK):
             for queue in ("mail", "other"):
                 for status in ("succeeded", "failed"):
                     for age in ages:
-                        finished(status, ago=age - 60, task=task, queue=queue)
+                        create_finished_job(
+                            status, ago=age - 60, task=task, queue=queue
+                        )
         prune()
     kept = {}
     for values in table().values():
@@ -109,81 +111,83 @@ def test_the_task_comes_before_its_queue_and_that_before_the_project(settings):
         ("tests.mine", "mail", "failed"): 2,
         ("tests.mine", "other", "succeeded"): 1,
         ("tests.mine", "other", "failed"): 4,
-        (ADD, "mail", "succeeded"): 2,
-        (ADD, "mail", "failed"): 2,
-        (ADD, "other", "succeeded"): 3,
-        (ADD, "other", "failed"): 4,
-        # No code knows it any more: as its queue says, and the project.
-        (GONE, "mail", "succeeded"): 2,
-        (GONE, "mail", "failed"): 2,
-        (GONE, "other", "succeeded"): 3,
-        (GONE, "other", "failed"): 4,
+        (REGISTERED_TASK, "mail", "succeeded"): 2,
+        (REGISTERED_TASK, "mail", "failed"): 2,
+        (REGISTERED_TASK, "other", "succeeded"): 3,
+        (REGISTERED_TASK, "other", "failed"): 4,
+        # An unregistered task uses the retention of its queue, then that of the project.
+        (UNREGISTERED_TASK, "mail", "succeeded"): 2,
+        (UNREGISTERED_TASK, "mail", "failed"): 2,
+        (UNREGISTERED_TASK, "other", "succeeded"): 3,
+        (UNREGISTERED_TASK, "other", "failed"): 4,
     }
 
 
-def test_a_task_under_a_former_name(settings):
-    """A row that holds an alias is the task's all the same."""
+def test_task_retention_applies_to_aliases(settings):
+    """A job stored under a former task name uses that task's retention."""
     settings.LEASEQUEUE = {"RETENTION": 0}
 
     def mine():
-        """A task."""
+        """A task that was renamed."""
 
     with temporary_task(
         mine, name="tests.mine", aliases=["tests.former"], retention=None
     ):
-        job = finished(task="tests.former", ago=DAY)
+        job = create_finished_job(task="tests.former", ago=DAY)
         assert prune() == {}
     assert set(table()) == {job.pk}
     assert prune() == {"succeeded": 1}
 
 
-# --- Counts
+# --- Retention by count
 
 
-def test_171_the_newest_are_kept_exactly(settings):
-    """Case 171: so many of each task in a queue and of each status, whatever others do."""
+def test_count_keeps_newest_jobs(settings):
+    """The count applies separately to each combination of task, queue and status."""
     settings.LEASEQUEUE = {"RETENTION": {"succeeded": {"count": 3}, "failed": None}}
     expected = set()
-    for task in (ADD, GONE):
+    for task in (REGISTERED_TASK, UNREGISTERED_TASK):
         for queue in ("a", "b"):
             jobs = [
-                finished(ago=100 - n, task=task, queue=queue, attempts=n)
+                create_finished_job(ago=100 - n, task=task, queue=queue, attempts=n)
                 for n in range(7)
             ]
             expected.update(job.pk for job in jobs[-3:])
-        expected.add(finished("failed", ago=DAY, task=task).pk)
-    finished(task="tests.rare", ago=999 * DAY)
+        expected.add(create_finished_job("failed", ago=DAY, task=task).pk)
+    create_finished_job(task="tests.rare", ago=999 * DAY)
     expected.add(Job.objects.latest("pk").pk)
     assert prune() == {"succeeded": 16}
     assert set(table()) == expected
     assert prune() == {}
 
 
-def test_171_of_jobs_that_finished_at_one_instant(settings):
-    """The later row counts as the newer one, and no row more goes."""
+def test_count_with_equal_finished_at(settings):
+    """The job with the higher id counts as newer, and exactly `count` jobs are kept."""
     settings.LEASEQUEUE = {"RETENTION": {"count": 2}}
-    moment = finished().finished_at
+    moment = create_finished_job().finished_at
     Job.objects.all().delete()
     jobs = [JobFactory(succeeded=True, finished_at=moment) for _ in range(5)]
     assert prune() == {"succeeded": 3}
     assert set(table()) == {job.pk for job in jobs[-2:]}
 
 
-@pytest.mark.parametrize("total, left", [(2, 2), (3, 3), (4, 3)])
-def test_171_at_the_limit(settings, total, left):
+@pytest.mark.parametrize("total, expected_remaining", [(2, 2), (3, 3), (4, 3)])
+def test_count_boundary(settings, total, expected_remaining):
     settings.LEASEQUEUE = {"RETENTION": {"count": 3}}
     for number in range(total):
-        finished(ago=number)
+        create_finished_job(ago=number)
     prune()
-    assert len(table()) == left
+    assert len(table()) == expected_remaining
 
 
 def test_age_and_count(settings):
-    """A job has to be within both."""
+    """A job is only kept if it is within both the age and the count."""
     settings.LEASEQUEUE = {"RETENTION": {"age": 100, "count": 4}}
-    by_age = [finished(ago=ago) for ago in (10, 20, 150, 160)]
-    # The newest is made last, so that a slow machine changes no order.
-    by_count = [finished(ago=ago, queue="busy") for ago in (6, 5, 4, 3, 2, 1)][::-1]
+    by_age = [create_finished_job(ago=ago) for ago in (10, 20, 150, 160)]
+    # Create the newest job last, so that a slow machine can't change the order.
+    by_count = [
+        create_finished_job(ago=ago, queue="busy") for ago in (6, 5, 4, 3, 2, 1)
+    ][::-1]
     assert prune() == {"succeeded": 4}
     assert set(table()) == {job.pk for job in [*by_age[:2], *by_count[:4]]}
 
@@ -192,24 +196,26 @@ def test_age_and_count(settings):
 
 
 @pytest.mark.parametrize("rules", [{"RETENTION": 0}, {"RETENTION": {"count": 1}}])
-def test_a_row_stays_while_its_window_lasts(settings, rules):
+def test_job_is_kept_during_its_dedup_window(settings, rules):
     settings.LEASEQUEUE = rules
-    held = finished(ago=60, dedup_id="a", dedup_until=DatabaseNow(600))
-    over = finished(ago=60, dedup_id="b", dedup_until=DatabaseNow(-1))
-    given_away = finished(ago=60, released_dedup_id="a", dedup_until=DatabaseNow(600))
-    finished(ago=60, dedup_id="c", dedup_hold="removed")
-    newest = finished(ago=0, dedup_id="d", dedup_hold="finished")
+    held = create_finished_job(ago=60, dedup_id="a", dedup_until=DatabaseNow(600))
+    over = create_finished_job(ago=60, dedup_id="b", dedup_until=DatabaseNow(-1))
+    id_released = create_finished_job(
+        ago=60, released_dedup_id="a", dedup_until=DatabaseNow(600)
+    )
+    create_finished_job(ago=60, dedup_id="c", dedup_hold="removed")
+    newest = create_finished_job(ago=0, dedup_id="d", dedup_hold="finished")
     prune()
-    left = {held.pk} | ({newest.pk} if "count" in str(rules) else set())
-    assert set(table()) == left
-    assert not {over.pk, given_away.pk} & left
+    expected_remaining = {held.pk} | ({newest.pk} if "count" in str(rules) else set())
+    assert set(table()) == expected_remaining
+    assert not {over.pk, id_released.pk} & expected_remaining
     Job.objects.filter(pk=held.pk).update(dedup_until=DatabaseNow(-1))
     prune()
     assert held.pk not in table()
 
 
-def test_an_id_that_is_held_until_the_row_is_removed_is_free_then():
-    """The age of the retention is how long `until="removed"` holds an id."""
+def test_prune_frees_dedup_id_held_until_removed():
+    """With `until="removed"`, the retention age determines how long the id is held."""
     bound_task = add.using(dedup=Dedup("mine", until="removed"))
     first = bound_task.dispatch(1, 2).job
     Job.objects.filter(pk=first.pk).update(
@@ -220,35 +226,35 @@ def test_an_id_that_is_held_until_the_row_is_removed_is_free_then():
     assert bound_task.dispatch(1, 2).outcome == "added"
 
 
-# --- How
+# --- Options, batching and queries
 
 
 def test_dry_run_counts_and_removes_nothing(settings):
     settings.LEASEQUEUE = {"RETENTION": {"age": 100, "count": 2}}
     for ago in (1, 2, 3, 150):
-        finished(ago=ago)
-        finished("failed", ago=ago, queue="other")
-    finished(ago=500, dedup_id="a", dedup_until=DatabaseNow(600))
+        create_finished_job(ago=ago)
+        create_finished_job("failed", ago=ago, queue="other")
+    create_finished_job(ago=500, dedup_id="a", dedup_until=DatabaseNow(600))
     before = table()
-    would = prune(dry_run=True)
-    assert would == {"succeeded": 2, "failed": 2}
+    dry_run_counts = prune(dry_run=True)
+    assert dry_run_counts == {"succeeded": 2, "failed": 2}
     assert table() == before
-    assert prune() == would
+    assert prune() == dry_run_counts
 
 
-def test_one_queue_alone():
+def test_prune_single_queue():
     for queue in ("a", "b", "c"):
-        finished(ago=2 * DAY, queue=queue)
+        create_finished_job(ago=2 * DAY, queue=queue)
     assert prune(queue="b") == {"succeeded": 1}
     assert {values["queue"] for values in table().values()} == {"a", "c"}
     assert prune(queue="none such") == {}
 
 
-def test_166_it_goes_in_steps_and_stops_when_told(monkeypatch):
-    """Case 166: what a step has removed is removed, whatever becomes of the next."""
+def test_prune_works_in_batches_and_can_be_stopped(monkeypatch):
+    """Each batch is deleted independently of the batches after it."""
     monkeypatch.setattr(remove, "PRUNE_ROWS", 3)
     for _ in range(10):
-        finished(ago=2 * DAY)
+        create_finished_job(ago=2 * DAY)
     seen = []
 
     def after_step():
@@ -260,10 +266,10 @@ def test_166_it_goes_in_steps_and_stops_when_told(monkeypatch):
     assert prune() == {"succeeded": 4}
 
 
-def test_rows_that_stay_are_passed_once(monkeypatch):
-    """A window that lasts neither ends a walk nor makes it go round."""
+def test_kept_rows_are_only_scanned_once(monkeypatch):
+    """Jobs kept for their dedup window neither stop the scan nor make it loop."""
     monkeypatch.setattr(remove, "PRUNE_ROWS", 2)
-    moment = finished(ago=3 * DAY).finished_at
+    moment = create_finished_job(ago=3 * DAY).finished_at
     for number in range(9):
         stays = number % 3 != 0
         JobFactory(
@@ -278,44 +284,44 @@ def test_rows_that_stay_are_passed_once(monkeypatch):
     assert len(table()) == 6
 
 
-def test_the_clock_is_the_databases(settings, monkeypatch):
-    """No statement has a time of this host in it, however wrong its clock is."""
+def test_prune_uses_database_clock(settings, monkeypatch):
+    """The host's clock isn't used in any query, so it doesn't matter if it is wrong."""
     settings.LEASEQUEUE = {"RETENTION": 100}
     monkeypatch.setattr("django_leasequeue.clock.now", lambda: 0.0)
-    finished(ago=10)
-    finished(ago=101)
+    create_finished_job(ago=10)
+    create_finished_job(ago=101)
     assert prune() == {"succeeded": 1}
 
 
-def test_every_delete_asks_again_whether_the_job_has_ended():
-    """Beside the lock on the row, which may be found too dear one day."""
-    finished(ago=2 * DAY)
+def test_delete_rechecks_that_job_has_finished():
+    """The DELETE doesn't rely only on the row lock, which could be dropped for speed."""
+    create_finished_job(ago=2 * DAY)
     with guarded(), statements() as seen:
         assert prune() == {"succeeded": 1}
-    # Then its steps and what it waited for.
+    # The other two DELETEs remove the job's steps and the records of what it waited for.
     delete, *others = [sql for sql in seen if sql.startswith("DELETE")]
     assert len(others) == 2
     assert [sql for sql in seen if "leasequeue_dependency" in sql] == [delete]
     assert "status" in delete and "dedup_until" in delete
 
 
-def test_nothing_to_do_costs_a_few_looks():
-    """Two reads for each status, queue and task, and no lock and no transaction."""
+def test_prune_with_nothing_to_delete_sends_few_queries():
+    """Prune sends two SELECTs per status, queue and task, with no lock or transaction."""
     for queue in ("a", "b"):
         for _ in range(5):
-            finished(queue=queue)
+            create_finished_job(queue=queue)
     with statements() as seen:
         assert prune() == {}
     assert len(seen) <= 12, seen
     assert all(sql.startswith("SELECT") and "FOR UPDATE" not in sql for sql in seen)
 
 
-def test_the_docs_are_right(settings):
-    """The settings of docs/retention.md do what the lines beside them say."""
+def test_retention_docs_example(settings):
+    """The settings in docs/retention.md have the documented effect."""
     text = (ROOT / "docs/retention.md").read_text()
     [code] = documents.blocks("python", text)
-    exec(code, found := {})
-    settings.LEASEQUEUE = found["LEASEQUEUE"]
+    exec(code, namespace := {})
+    settings.LEASEQUEUE = namespace["LEASEQUEUE"]
     assert conf.problems() == []
     assert conf.retention("audit") == dict.fromkeys(FINAL, Rule())
     assert conf.retention("mail") == {
@@ -325,15 +331,15 @@ def test_the_docs_are_right(settings):
     }
 
 
-def test_only_on_the_whole_queue():
-    """As the other verbs: a filter would be ignored."""
+def test_prune_rejects_filtered_queryset():
+    """Like other table-wide methods, prune() would ignore the filter."""
     with pytest.raises(TypeError, match="whole table"):
         Job.objects.filter(queue="a").prune()
     assert Job.objects.prune.alters_data
 
 
-def test_064_a_job_that_was_lost_too_often_is_kept_as_any_failure(settings):
-    """With the reason, though nothing else is kept."""
+def test_job_failed_by_lost_workers_is_kept_like_any_failure(settings):
+    """The job and its errors are kept, although other statuses have a retention of 0."""
     settings.LEASEQUEUE = {
         "MAX_RECOVERIES": 1,
         "RETENTION": {"succeeded": 0, "cancelled": 0},

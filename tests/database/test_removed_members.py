@@ -1,4 +1,4 @@
-"""A follower of a group never gets a part of the results, however members were removed."""
+"""A job that follows a group never gets partial results after members are removed."""
 
 from functools import partial
 
@@ -26,7 +26,7 @@ def collect():
 
 @pytest.fixture(params=["prune", "remove", "delete"])
 def remove(request, settings):
-    """Remove a member. To this release, delete() looks like the prune of an older one."""
+    """Return a function that removes a member. delete() simulates an older release's prune."""
 
     def remove(job):
         if request.param == "prune":
@@ -40,19 +40,19 @@ def remove(request, settings):
     return remove
 
 
-def member(number, **options):
+def dispatch_member(number, **options):
     return add.using(group="g", **options).dispatch(number, 0).job
 
 
 @pytest.mark.parametrize("removed", [0, 2], ids=["first", "added later"])
-def test_a_resumed_follower_is_cancelled(collect, remove, removed):
-    members = [member(100), member(20)]
+def test_retried_follower_is_cancelled_if_member_was_removed(collect, remove, removed):
+    members = [dispatch_member(100), dispatch_member(20)]
     job, _ = collect.dispatch()
-    members.append(member(3))
+    members.append(dispatch_member(3))
     members[1].cancel()
     run_jobs()
     remove(members[removed])
-    member(4)  # must not make up for the removed one
+    dispatch_member(4)  # must not replace the removed member
     Job.objects.filter(status="cancelled").retry()
     run_jobs()
     sentence = (
@@ -65,8 +65,8 @@ def test_a_resumed_follower_is_cancelled(collect, remove, removed):
     assert job.status == "cancelled"
 
 
-def test_a_follower_that_has_succeeded_fails_when_it_is_retried(collect, remove):
-    first, _ = member(100), member(20)
+def test_succeeded_follower_fails_on_retry_if_member_was_removed(collect, remove):
+    first, _ = dispatch_member(100), dispatch_member(20)
     job, _ = collect.dispatch()
     run_jobs()
     assert job.wait(0) == [100, 20]
@@ -77,11 +77,11 @@ def test_a_follower_that_has_succeeded_fails_when_it_is_retried(collect, remove)
 
 
 @pytest.mark.parametrize("verb", ["prune", "remove"])
-def test_a_member_that_joined_while_the_follower_was_cancelled(collect, settings, verb):
-    member(100)
+def test_removal_of_member_added_while_follower_was_cancelled(collect, settings, verb):
+    dispatch_member(100)
     job, _ = collect.dispatch()
     job.cancel()
-    late = member(20, queue="short")
+    late = dispatch_member(20, queue="short")
     run_jobs()
     settings.LEASEQUEUE = {"QUEUES": {"short": {"RETENTION": 0}}}
     Job.objects.prune() if verb == "prune" else Job.objects.filter(pk=late.pk).remove()
@@ -90,19 +90,19 @@ def test_a_member_that_joined_while_the_follower_was_cancelled(collect, settings
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["recorded", "added later"])
-def test_a_pending_member_that_is_removed_by_hand_stops_counting(collect, late):
-    member(100)
-    unwanted = None if late else member(20)
+def test_follower_ignores_manually_removed_pending_member(collect, late):
+    dispatch_member(100)
+    unwanted = None if late else dispatch_member(20)
     waiting = [
         collect.using(even_if_failed=flag).dispatch().job for flag in (False, True)
     ]
-    assert Job.objects.filter(pk=(unwanted or member(20)).pk).remove().removed
+    assert Job.objects.filter(pk=(unwanted or dispatch_member(20)).pk).remove().removed
     run_jobs()
     assert [job.wait(0) for job in waiting] == [[100], [100]]
 
 
-def test_a_follower_is_resumed_without_a_member_that_was_removed_by_hand(collect):
-    _, unwanted = member(100), member(20)
+def test_retried_follower_ignores_manually_removed_member(collect):
+    _, unwanted = dispatch_member(100), dispatch_member(20)
     job, _ = collect.dispatch()
     unwanted.cancel()
     run_jobs()
@@ -112,9 +112,9 @@ def test_a_follower_is_resumed_without_a_member_that_was_removed_by_hand(collect
     assert job.wait(0) == [100]
 
 
-def test_a_removal_between_the_reads_of_the_count_and_of_the_members(collect):
-    member(100)
-    unwanted = member(20)
+def test_member_removed_between_count_and_status_queries(collect):
+    dispatch_member(100)
+    unwanted = dispatch_member(20)
     job, _ = collect.dispatch()
     check = partial(followers.progress_of, Job.objects.all(), {job.pk: 0})
     with paused(followers, "_statuses_of") as pause, in_thread(check) as other:
@@ -124,8 +124,8 @@ def test_a_removal_between_the_reads_of_the_count_and_of_the_members(collect):
         assert not other.result()[job.pk].must_cancel
 
 
-def test_a_pending_member_is_deleted_while_followers_wait(collect):
-    _, lost = member(100), member(20)
+def test_pending_member_deleted_while_followers_wait(collect):
+    _, lost = dispatch_member(100), dispatch_member(20)
     strict, _ = collect.dispatch()
     last, _ = collect.using(after=strict).dispatch()
     lenient, _ = collect.using(even_if_failed=True).dispatch()
@@ -136,17 +136,17 @@ def test_a_pending_member_is_deleted_while_followers_wait(collect):
     assert lenient.wait(0) == [100, None]
 
 
-def test_jobs_that_were_removed_before_the_dispatch_are_no_members(collect):
-    Job.objects.filter(pk=member(100).pk).remove()
-    member(20)
+def test_jobs_removed_before_follower_dispatch_are_not_members(collect):
+    Job.objects.filter(pk=dispatch_member(100).pk).remove()
+    dispatch_member(20)
     job, _ = collect.dispatch()
-    member(3)
+    dispatch_member(3)
     run_jobs()
     assert job.wait(0) == [20, 3]
 
 
-def test_a_follower_of_an_older_release(collect):
-    first, _ = member(100), member(20)
+def test_follower_dispatched_by_older_release(collect):
+    first, _ = dispatch_member(100), dispatch_member(20)
     job, _ = collect.dispatch()
     Dependency.objects.update(member_count=None, last_member_id=None)
     run_jobs()

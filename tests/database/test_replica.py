@@ -1,4 +1,4 @@
-"""A router that sends reads to a replica: no decision of the package is taken there."""
+"""With a router that sends reads to a replica, the package still reads the primary."""
 
 import subprocess
 import sys
@@ -22,9 +22,9 @@ def environment():
     }
 
 
-def python(environment, *words):
+def run_python(environment, *args):
     return subprocess.run(
-        [sys.executable, "-W", "error", *words],
+        [sys.executable, "-W", "error", *args],
         capture_output=True,
         text=True,
         cwd=ROOT,
@@ -33,12 +33,12 @@ def python(environment, *words):
     )
 
 
-def test_verbs_ask_where_they_write(environment):
-    done = python(environment, "-m", "tests.support.scripts.no_default_database")
-    assert done.stdout == "done\n", done.stderr
+def test_job_operations_read_from_primary(environment):
+    process = run_python(environment, "-m", "tests.support.scripts.no_default_database")
+    assert process.stdout == "done\n", process.stderr
 
 
-def test_a_worker_asks_where_it_writes(environment, worker_process):
+def test_worker_reads_from_primary(environment, worker_process):
     Job.objects.using("other").dispatch_many([add.spec(1, 2), add.spec(3, 4)])
     worker = worker_process("--drain", env=environment)
     assert worker.wait() == 0
@@ -47,12 +47,12 @@ def test_a_worker_asks_where_it_writes(environment, worker_process):
     assert "Traceback" not in worker.output
 
 
-def test_the_admin_asks_where_jobs_are_written(environment):
-    done = python(environment, "-m", "tests.support.scripts.replica_admin")
-    assert done.stdout == "done\n", done.stderr
+def test_admin_reads_from_primary(environment):
+    process = run_python(environment, "-m", "tests.support.scripts.replica_admin")
+    assert process.stdout == "done\n", process.stderr
 
 
-COMMANDS = """
+COMMANDS_SCRIPT = """
 import django
 from django.core.management import CommandError, call_command
 django.setup()
@@ -76,7 +76,7 @@ print("done")
 """
 
 
-def test_commands_ask_where_jobs_are_written(environment):
+def test_commands_read_from_primary(environment):
     add.using(database="other").dispatch(1, 2)
-    done = python(environment, "-c", COMMANDS)
-    assert done.stdout.endswith("done\n"), done.stderr
+    process = run_python(environment, "-c", COMMANDS_SCRIPT)
+    assert process.stdout.endswith("done\n"), process.stderr

@@ -1,4 +1,4 @@
-"""Retry by hand: finished jobs begin a new round, others stay exactly as they are."""
+"""Tests for manual retry: finished jobs start a new round, and others are unchanged."""
 
 import datetime as dt
 
@@ -17,10 +17,10 @@ from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, row, table, temporary_task
 from tests.tasks import add
 
-STATES = ["succeeded", "failed", "cancelled"]
-QUEUED = {"task": add.name, "dedup_hold": "finished"}
-# What a retry changes, and nothing else of the row.
-CHANGED = {
+FINAL_STATUSES = ["succeeded", "failed", "cancelled"]
+DEDUP_FIELDS = {"task": add.name, "dedup_hold": "finished"}
+# The only columns that a retry may change.
+RETRY_COLUMNS = {
     "status",
     "round",
     "attempts",
@@ -36,24 +36,24 @@ CHANGED = {
 }
 
 
-def chosen(*jobs):
+def queryset_for(*jobs):
     return Job.objects.filter(pk__in=[job.pk for job in jobs])
 
 
-def parts(done):
-    """What a Retrial says, without what is empty."""
-    return {kind: ids for kind, ids in done._asdict().items() if ids}
+def non_empty_fields(result):
+    """Return the non-empty fields of a retry() result as a dict."""
+    return {kind: ids for kind, ids in result._asdict().items() if ids}
 
 
-def taken_over(state="failed", hold="finished"):
-    """A finished job that has lost its id to a newer one: returns both."""
-    old = JobFactory(**{state: True}, **QUEUED, released_dedup_id="k")
+def create_dedup_conflict(state="failed", hold="finished"):
+    """Return a finished job and the newer job that has taken over its dedup id."""
+    old = JobFactory(**{state: True}, **DEDUP_FIELDS, released_dedup_id="k")
     return old, JobFactory(task=add.name, dedup_id="k", dedup_hold=hold)
 
 
-@pytest.mark.parametrize("state", STATES)
-def test_a_finished_job_begins_a_new_round(state):
-    """History stays: errors, workers, claims, when it was made and first started."""
+@pytest.mark.parametrize("state", FINAL_STATUSES)
+def test_retry_starts_new_round_for_finished_job(state):
+    """The job keeps its history: errors, workers, claims, created_at and started_at."""
     job = JobFactory(
         **{state: True},
         recoveries=2,
@@ -66,9 +66,9 @@ def test_a_finished_job_begins_a_new_round(state):
         worker_ids="host:1",
     )
     before = row(job)
-    assert parts(chosen(job).retry()) == {"retried": {job.pk}}
+    assert non_empty_fields(queryset_for(job).retry()) == {"retried": {job.pk}}
     after = row(job)
-    assert {name for name in after if after[name] != before[name]} <= CHANGED
+    assert {name for name in after if after[name] != before[name]} <= RETRY_COLUMNS
     assert after["status"] == Status.PENDING
     assert after["round"] == before["round"] + 1
     fresh = ["attempts", "recoveries", "lost_alone", "suspect"]
@@ -80,7 +80,7 @@ def test_a_finished_job_begins_a_new_round(state):
     assert (again.id, again.round, again.attempts) == (job.pk, 2, 0)
 
 
-def test_its_attempts_count_anew():
+def test_retry_resets_attempts():
     with temporary_task(lambda: None, name="tests.twice", max_attempts=2) as task:
         job = task.dispatch().job
     for number in (1, 2):
@@ -94,8 +94,8 @@ def test_its_attempts_count_anew():
 
 
 @pytest.mark.parametrize("state", ["pending", "leased", "expired", "rerun"])
-def test_what_has_not_finished_stays(state):
-    """Case 176: a running job is not reset."""
+def test_retry_leaves_unfinished_job_unchanged(state):
+    """In particular, a running job isn't reset."""
     traits = {
         "pending": {},
         "leased": {"leased": True},
@@ -104,57 +104,57 @@ def test_what_has_not_finished_stays(state):
     }
     job = JobFactory(**traits[state])
     before = row(job)
-    assert parts(chosen(job).retry()) == {"unfinished": {job.pk}}
+    assert non_empty_fields(queryset_for(job).retry()) == {"unfinished": {job.pk}}
     assert row(job) == before
     with pytest.raises(RetryRefused, match="it has not finished"):
         job.retry()
 
 
-def test_one_call_tells_each_kind_apart():
-    """Case 176: running, waiting, done and failed chosen together, and pressed twice."""
+def test_retry_result_classifies_each_job():
+    """Pending, running, succeeded and failed jobs are retried together, twice."""
     waits, runs = JobFactory(), JobFactory(leased=True)
-    done, failed = JobFactory(succeeded=True), JobFactory(failed=True)
-    old, new = taken_over()
-    first = chosen(waits, runs, done, failed, old).retry()
-    assert parts(first) == {
-        "retried": {done.pk, failed.pk},
+    succeeded, failed = JobFactory(succeeded=True), JobFactory(failed=True)
+    old, new = create_dedup_conflict()
+    first = queryset_for(waits, runs, succeeded, failed, old).retry()
+    assert non_empty_fields(first) == {
+        "retried": {succeeded.pk, failed.pk},
         "unfinished": {waits.pk, runs.pk},
         "conflicts": {old.pk: new.pk},
     }
-    again = chosen(waits, runs, done, failed, old).retry()
-    assert parts(again) == {
-        "unfinished": {waits.pk, runs.pk, done.pk, failed.pk},
+    again = queryset_for(waits, runs, succeeded, failed, old).retry()
+    assert non_empty_fields(again) == {
+        "unfinished": {waits.pk, runs.pk, succeeded.pk, failed.pk},
         "conflicts": {old.pk: new.pk},
     }
-    assert row(done)["round"] == 2
+    assert row(succeeded)["round"] == 2
 
 
-def test_many(monkeypatch):
+def test_retry_works_in_batches(monkeypatch):
     monkeypatch.setattr(batching, "ROWS", 2)
     jobs = [JobFactory(failed=True) for _ in range(5)]
     lost = [JobFactory(failed=True, released_dedup_id=f"k{n}") for n in range(3)]
-    done = Job.objects.finished().retry()
-    assert parts(done) == {"retried": {job.pk for job in [*jobs, *lost]}}
+    result = Job.objects.finished().retry()
+    assert non_empty_fields(result) == {"retried": {job.pk for job in [*jobs, *lost]}}
     assert Job.objects.pending().count() == 8
 
 
-def test_a_slice_is_a_choice():
+def test_retry_sliced_queryset():
     jobs = [JobFactory(failed=True) for _ in range(3)]
-    done = Job.objects.order_by("pk")[:2].retry()
-    assert done.retried == {jobs[0].pk, jobs[1].pk}
+    result = Job.objects.order_by("pk")[:2].retry()
+    assert result.retried == {jobs[0].pk, jobs[1].pk}
 
 
-def test_it_is_a_verb_of_a_chosen_set_of_jobs():
+def test_retry_is_not_available_on_manager():
     assert not hasattr(Job.objects, "retry")
     assert not hasattr(Job.objects, "aretry")
     for verb in (Job.objects.all().retry, Job().retry):
         assert verb.alters_data
 
 
-# --- One job
+# --- Job.retry()
 
 
-def test_the_job_shows_what_was_done():
+def test_job_retry_refreshes_instance():
     job = JobFactory(succeeded=True)
     job.retry()
     assert (job.status, job.round, job.result) == (Status.PENDING, 2, None)
@@ -163,37 +163,39 @@ def test_the_job_shows_what_was_done():
     assert (caught.value.job_id, caught.value.holder_id) == (job.pk, None)
 
 
-def test_a_job_that_is_gone():
+def test_retry_of_deleted_job_raises():
     job = JobFactory(failed=True)
-    chosen(job).delete()
+    queryset_for(job).delete()
     with pytest.raises(RetryRefused, match="its row was removed"):
         job.retry()
 
 
-def test_in_async_code():
+def test_aretry():
     job = JobFactory(failed=True)
     other = JobFactory(failed=True)
     async_to_sync(job.aretry)()
     assert job.status == Status.PENDING
-    assert async_to_sync(chosen(other).aretry)().retried == {other.pk}
+    assert async_to_sync(queryset_for(other).aretry)().retried == {other.pk}
 
 
 # --- Dedup ids
 
 
-def test_it_holds_the_id_that_it_still_has():
-    job = JobFactory(failed=True, **QUEUED, dedup_id="k")
+def test_retried_job_keeps_its_dedup_id():
+    job = JobFactory(failed=True, **DEDUP_FIELDS, dedup_id="k")
     job.retry()
     assert job.dedup_id == "k"
     assert add.using(dedup="k").dispatch(1, 2) == (job, "skipped")
 
 
 @pytest.mark.parametrize("hold", ["finished", "removed"])
-def test_the_holder_of_its_id_keeps_it(hold):
-    """Case 176: a failed k while a newer k waits."""
-    old, new = taken_over(hold=hold)
+def test_retry_conflicts_with_newer_holder_of_dedup_id(hold):
+    """A failed job can't be retried while a newer job with its dedup id is pending."""
+    old, new = create_dedup_conflict(hold=hold)
     before = table()
-    assert parts(chosen(old).retry()) == {"conflicts": {old.pk: new.pk}}
+    assert non_empty_fields(queryset_for(old).retry()) == {
+        "conflicts": {old.pk: new.pk}
+    }
     with pytest.raises(
         RetryRefused, match=f"job {new.pk} now holds its dedup id"
     ) as caught:
@@ -214,18 +216,18 @@ def test_the_holder_of_its_id_keeps_it(hold):
     ],
     ids=["running", "lost", "removed", "window", "window and finished", "other task"],
 )
-def test_another_job_holds_the_id_by_its_own_rules(holder):
-    old = JobFactory(failed=True, **QUEUED, released_dedup_id="k")
+def test_retry_conflict_follows_dedup_rules_of_holder(holder):
+    old = JobFactory(failed=True, **DEDUP_FIELDS, released_dedup_id="k")
     new = JobFactory(**holder, dedup_id="k")
     before = table()
-    assert chosen(old).retry().conflicts == {old.pk: new.pk}
+    assert queryset_for(old).retry().conflicts == {old.pk: new.pk}
     assert table() == before
 
 
-@pytest.mark.parametrize("state", STATES)
-def test_an_id_that_no_job_holds_comes_back(state):
-    """From a job that has it no longer by the rules, as a dispatch would take it."""
-    old, new = taken_over(state)
+@pytest.mark.parametrize("state", FINAL_STATUSES)
+def test_retry_takes_back_dedup_id_that_is_no_longer_held(state):
+    """The id is taken from a job whose hold on it has ended, just as a dispatch would do."""
+    old, new = create_dedup_conflict(state)
     Job.objects.filter(pk=new.pk).update(
         status=Status.SUCCEEDED, finished_at=DatabaseNow()
     )
@@ -236,21 +238,21 @@ def test_an_id_that_no_job_holds_comes_back(state):
     assert add.using(dedup="k").dispatch(1, 2) == (old, "skipped")
 
 
-def test_an_id_whose_job_was_removed_comes_back():
-    old = JobFactory(failed=True, **QUEUED, released_dedup_id="k")
+def test_retry_takes_back_dedup_id_of_removed_job():
+    old = JobFactory(failed=True, **DEDUP_FIELDS, released_dedup_id="k")
     old.retry()
     assert (old.dedup_id, old.released_dedup_id) == ("k", None)
 
 
-def test_an_id_of_another_queue_is_another_id():
-    old = JobFactory(failed=True, **QUEUED, released_dedup_id="k", queue="a")
-    JobFactory(**QUEUED, dedup_id="k", queue="b")
+def test_dedup_id_in_other_queue_does_not_conflict():
+    old = JobFactory(failed=True, **DEDUP_FIELDS, released_dedup_id="k", queue="a")
+    JobFactory(**DEDUP_FIELDS, dedup_id="k", queue="b")
     old.retry()
     assert old.dedup_id == "k"
 
 
-def test_a_window_is_not_begun_anew():
-    """It is that of the dispatch; once over, the next dispatch takes the id over."""
+def test_retry_does_not_restart_dedup_window():
+    """The window starts at the dispatch. Once it ends, the next dispatch takes over the id."""
     old = JobFactory(
         failed=True,
         task=add.name,
@@ -266,47 +268,50 @@ def test_a_window_is_not_begun_anew():
     assert row(old)["status"] == Status.PENDING
 
 
-def test_of_several_of_one_id_the_one_that_has_it():
-    """The others could only run beside it."""
+def test_only_holder_is_retried_among_jobs_with_same_dedup_id():
+    """Retrying the others too would run duplicates alongside the holder."""
     oldest, older = (
-        JobFactory(failed=True, **QUEUED, released_dedup_id="k") for _ in range(2)
+        JobFactory(failed=True, **DEDUP_FIELDS, released_dedup_id="k") for _ in range(2)
     )
-    newest = JobFactory(failed=True, **QUEUED, dedup_id="k")
-    done = chosen(oldest, older, newest).retry()
-    assert parts(done) == {
+    newest = JobFactory(failed=True, **DEDUP_FIELDS, dedup_id="k")
+    result = queryset_for(oldest, older, newest).retry()
+    assert non_empty_fields(result) == {
         "retried": {newest.pk},
         "conflicts": {oldest.pk: newest.pk, older.pk: newest.pk},
     }
 
 
-def test_of_several_that_have_lost_it_the_newest():
+def test_newest_job_is_retried_if_none_holds_dedup_id():
     older, newer = (
-        JobFactory(failed=True, **QUEUED, released_dedup_id="k") for _ in range(2)
+        JobFactory(failed=True, **DEDUP_FIELDS, released_dedup_id="k") for _ in range(2)
     )
-    assert parts(chosen(older, newer).retry()) == {
+    assert non_empty_fields(queryset_for(older, newer).retry()) == {
         "retried": {newer.pk},
         "conflicts": {older.pk: newer.pk},
     }
 
 
-# --- Transactions and trouble
+# --- Transactions
 
 
-def test_it_rolls_back_with_the_caller():
+def test_retry_rolls_back_with_transaction():
     job = JobFactory(failed=True)
-    lost = JobFactory(failed=True, **QUEUED, released_dedup_id="k")
+    lost = JobFactory(failed=True, **DEDUP_FIELDS, released_dedup_id="k")
     before = table()
     with pytest.raises(ZeroDivisionError), transaction.atomic():
-        assert chosen(job, lost).retry().retried == {job.pk, lost.pk}
+        assert queryset_for(job, lost).retry().retried == {job.pk, lost.pk}
         raise ZeroDivisionError
     assert table() == before
 
 
-def test_a_conflict_leaves_the_callers_transaction_usable():
-    old, new = taken_over()
+def test_conflict_leaves_transaction_usable():
+    old, new = create_dedup_conflict()
     other = JobFactory(failed=True)
     with transaction.atomic():
-        done = chosen(old, other).retry()
+        result = queryset_for(old, other).retry()
         assert Job.objects.count() == 3
-    assert parts(done) == {"retried": {other.pk}, "conflicts": {old.pk: new.pk}}
+    assert non_empty_fields(result) == {
+        "retried": {other.pk},
+        "conflicts": {old.pk: new.pk},
+    }
     assert row(other)["status"] == Status.PENDING

@@ -1,4 +1,4 @@
-"""Run now: delayed jobs are due at once, and nothing else of them changes."""
+"""Tests for run_now(), which makes delayed jobs due immediately."""
 
 import datetime as dt
 
@@ -12,8 +12,8 @@ from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, ids, row, table
 
 
-def test_a_delayed_job_is_due():
-    """Its attempts, its id and its errors stay; the next claim takes it."""
+def test_run_now_makes_delayed_job_due():
+    """The job keeps its attempts, dedup id and errors, and the next claim returns it."""
     job = JobFactory(
         scheduled=True,
         keyed=True,
@@ -22,8 +22,8 @@ def test_a_delayed_job_is_due():
         errors=[{"message": "a"}],
     )
     before = row(job)
-    done = Job.objects.filter(pk=job.pk).run_now()
-    assert done._asdict() == {
+    result = Job.objects.filter(pk=job.pk).run_now()
+    assert result._asdict() == {
         "made_due": {job.pk},
         "unchanged": set(),
         "not_waiting": set(),
@@ -34,34 +34,40 @@ def test_a_delayed_job_is_due():
     assert after.pop("run_at") < before.pop("run_at")
     assert (after.pop("events") is None, before.pop("events")) == (False, None)
     assert after == before
-    assert [one.id for one in claim()] == [job.pk]
+    assert [claimed.id for claimed in claim()] == [job.pk]
 
 
-def test_what_is_not_delayed_is_told_and_left(monkeypatch):
-    """In steps of few rows as well."""
+def test_run_now_reports_and_skips_jobs_that_are_not_delayed(monkeypatch):
+    """The result is also correct when the jobs span several batches."""
     monkeypatch.setattr(batching, "ROWS", 2)
     due = JobFactory()
     delayed = JobFactory.create_batch(3, scheduled=True)
     other = JobFactory(scheduled=True)
-    # As `runjobs --job` may leave them, which does not wait for their time.
+    # Running and finished jobs can have a future run_at, because `runjobs --job` ignores it.
     later = {"run_at": DatabaseNow(dt.timedelta(days=1))}
     kinds = ("leased", "failed", "succeeded")
-    rest = [JobFactory(**{kind: True}, **later) for kind in kinds]
+    not_pending = [JobFactory(**{kind: True}, **later) for kind in kinds]
     gone = JobFactory()
     gone_id = gone.pk
-    selected = Job.objects.filter(pk__in=ids([due, *delayed, *rest, gone]))
+    selected = Job.objects.filter(pk__in=ids([due, *delayed, *not_pending, gone]))
     selection = Selection(selected._everything(), selected)
     gone.delete()
     before = table()
-    done = retry.run_now(selection)
-    assert done == (set(ids(delayed)), {due.pk}, set(ids(rest)), set(), {gone_id})
+    result = retry.run_now(selection)
+    assert result == (
+        set(ids(delayed)),
+        {due.pk},
+        set(ids(not_pending)),
+        set(),
+        {gone_id},
+    )
     after = table()
-    for one in (due, other, *rest):
-        assert after[one.pk] == before[one.pk]
+    for job in (due, other, *not_pending):
+        assert after[job.pk] == before[job.pk]
 
 
-def test_what_else_it_waits_for_stays():
-    """A slot, a group, a place alone."""
+def test_run_now_does_not_unblock_job():
+    """The job still waits for its concurrency slot, and remains marked as suspect."""
     job = JobFactory(
         run_at=DatabaseNow(dt.timedelta(days=1)),
         blocked=1,

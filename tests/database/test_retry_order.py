@@ -1,4 +1,4 @@
-"""A retry of followers together with their predecessors, and what it reports about the rest."""
+"""Tests for retrying followers (dependent jobs) with or without their predecessors."""
 
 import json
 from io import StringIO
@@ -31,27 +31,27 @@ def spec(**options):
 def states(jobs):
     rows = map(row, jobs)
     return [
-        "blocked" if one["blocked"] == Blocked.AWAITS_JOBS else one["status"]
-        for one in rows
+        "blocked" if values["blocked"] == Blocked.AWAITS_JOBS else values["status"]
+        for values in rows
     ]
 
 
-def selection(jobs):
+def queryset_for(jobs):
     return Job.objects.filter(pk__in=[job.pk for job in jobs])
 
 
-def command(*words):
-    call_command("jobs", *map(str, words), stdout=(out := StringIO()))
+def run_jobs_command(*args):
+    call_command("jobs", *map(str, args), stdout=(out := StringIO()))
     return " ".join(out.getvalue().split())
 
 
 def retry_by_command(jobs):
-    command("retry", *(job.pk for job in jobs), "--yes")
+    run_jobs_command("retry", *(job.pk for job in jobs), "--yes")
 
 
 @pytest.fixture
 def eager_worker(monkeypatch):
-    """Check all followers after each commit of a retry, which takes two jobs at a time."""
+    """Retry in batches of two, and check all followers after each batch commits."""
     monkeypatch.setattr(batching, "ROWS", 2)
     wait_again = dependencies.wait_again
 
@@ -63,19 +63,19 @@ def eager_worker(monkeypatch):
 
 
 @pytest.mark.parametrize("end", ["succeeded", "cancelled"])
-def test_followers_wait_for_a_predecessor_that_needs_its_dedup_id(eager_worker, end):
+def test_followers_wait_for_predecessor_that_takes_back_dedup_id(eager_worker, end):
     jobs = dispatch(chain(spec(dedup="a"), spec(), spec(dedup="b"), spec(), spec()))
     run_jobs() if end == "succeeded" else jobs[0].cancel()
     dispatch([spec(dedup="a"), spec(dedup="b")])
     run_jobs()
-    assert selection(jobs).retry().retried == {job.pk for job in jobs}
+    assert queryset_for(jobs).retry().retried == {job.pk for job in jobs}
     assert states(jobs) == ["pending", *["blocked"] * 4]
 
 
 @pytest.mark.parametrize(
-    "retry", [lambda jobs: selection(jobs).retry(), retry_by_command]
+    "retry", [lambda jobs: queryset_for(jobs).retry(), retry_by_command]
 )
-def test_a_follower_waits_for_members_of_later_batches(eager_worker, retry):
+def test_follower_waits_for_group_members_in_later_batches(eager_worker, retry):
     first = spec(after=Group("g"))
     jobs = dispatch([first, spec(after=first), spec(), spec(), spec(group="g")])
     run_jobs()
@@ -83,7 +83,7 @@ def test_a_follower_waits_for_members_of_later_batches(eager_worker, retry):
     assert states(jobs) == ["blocked", "blocked", "pending", "pending", "pending"]
 
 
-def test_followers_are_skipped_with_a_predecessor_in_conflict(eager_worker):
+def test_followers_are_skipped_if_predecessor_has_dedup_conflict(eager_worker):
     first = spec(dedup="a", group="g")
     rest = chain(spec(after=Group("g")), spec(dedup="b"), spec(even_if_failed=True))
     *jobs, other = dispatch([first, spec(after=first), *rest, spec()])
@@ -91,38 +91,38 @@ def test_followers_are_skipped_with_a_predecessor_in_conflict(eager_worker):
     dispatch([spec(dedup="b")])
     run_jobs()
     [holder] = dispatch([spec(dedup="a")])
-    done = selection([*jobs, other]).retry()
-    assert done.retried == {other.pk}
-    assert done.conflicts == {job.pk: holder.pk for job in jobs}
+    result = queryset_for([*jobs, other]).retry()
+    assert result.retried == {other.pk}
+    assert result.conflicts == {job.pk: holder.pk for job in jobs}
     with pytest.raises(CommandError, match="5 jobs were not changed"):
         retry_by_command(jobs)
     assert states(jobs) == ["succeeded"] * 5
 
 
-def test_the_newest_of_two_chains_gets_the_dedup_ids():
+def test_newest_of_two_chains_gets_dedup_ids():
     runs = []
     for _ in range(3):
         runs.append(dispatch(chain(spec(dedup="a"), spec(dedup="b"))))
         run_jobs()
     old, new, _ = runs
-    done = selection(old + new).retry()
-    assert done.retried == {job.pk for job in new}
-    assert done.conflicts.keys() == {job.pk for job in old}
+    result = queryset_for(old + new).retry()
+    assert result.retried == {job.pk for job in new}
+    assert result.conflicts.keys() == {job.pk for job in old}
 
 
-def test_jobs_that_wait_for_each_other_are_retried():
+def test_jobs_with_circular_dependency_are_retried():
     jobs = dispatch([spec(after=Group("g"))])
     jobs += dispatch([spec(after=jobs[0], group="g")])
-    selection(jobs).cancel()
-    assert len(selection(jobs).retry().retried) == 2
+    queryset_for(jobs).cancel()
+    assert len(queryset_for(jobs).retry().retried) == 2
 
 
-# What a partial retry leaves cancelled
+# --- Followers that stay cancelled after a partial retry
 
 
 @pytest.fixture
 def stopped_chain():
-    """A chain of three jobs whose first has failed; the third follows through a group."""
+    """Return a chain of three jobs whose first failed. The third depends on a group."""
     first = fail.using(max_attempts=1).spec()
     jobs = dispatch([first, spec(after=first, group="g"), spec(after=Group("g"))])
     run_jobs(raises=False)
@@ -130,25 +130,25 @@ def stopped_chain():
 
 
 def succeed(job):
-    selection([job]).update(status="succeeded", finished_at=DatabaseNow())
+    queryset_for([job]).update(status="succeeded", finished_at=DatabaseNow())
 
 
-def test_the_command_names_the_followers_that_stay_cancelled(stopped_chain):
+def test_command_lists_followers_that_stay_cancelled(stopped_chain):
     a, b, c = (job.pk for job in stopped_chain)
-    assert command("retry", a, "--yes").endswith(f"retry them too: {b} {c}")
-    assert f"did not succeed: {c}." in command("retry", c, "--yes")
-    answer = json.loads(command("retry", b, "--yes", "--json"))
+    assert run_jobs_command("retry", a, "--yes").endswith(f"retry them too: {b} {c}")
+    assert f"did not succeed: {c}." in run_jobs_command("retry", c, "--yes")
+    answer = json.loads(run_jobs_command("retry", b, "--yes", "--json"))
     assert (answer["left_cancelled"], answer["cancelled_again"]) == ([c], [])
-    assert command("retry", c, "--yes") == "Requeued: 1 job."
+    assert run_jobs_command("retry", c, "--yes") == "Requeued: 1 job."
 
 
-def test_the_list_of_cancelled_followers_is_bounded(stopped_chain, monkeypatch):
+def test_list_of_cancelled_followers_is_limited(stopped_chain, monkeypatch):
     monkeypatch.setattr(followers, "MAX_LEFT_CANCELLED", 1)
     a, b, _ = stopped_chain
-    assert command("retry", a.pk, "--yes").endswith(f"(the first 1): {b.pk}")
+    assert run_jobs_command("retry", a.pk, "--yes").endswith(f"(the first 1): {b.pk}")
 
 
-def test_a_job_that_has_succeeded_since_is_not_blamed(stopped_chain):
+def test_why_does_not_blame_predecessor_that_later_succeeded(stopped_chain):
     a, b, c = stopped_chain
     assert str(c.why()[0]).endswith(f"job {a.pk}, which it follows, has failed.")
     a.retry()
@@ -162,24 +162,24 @@ def test_a_job_that_has_succeeded_since_is_not_blamed(stopped_chain):
     assert str(c.why()[0]) == str(c.timeline()[-1]) == sentence
 
 
-def test_why_says_that_a_follower_of_a_removed_job_cannot_be_resumed(stopped_chain):
+def test_why_reports_that_follower_of_removed_job_cannot_resume(stopped_chain):
     a, b, _ = stopped_chain
-    selection([a]).remove()
+    queryset_for([a]).remove()
     assert "can't be resumed" in str(b.why()[0])
 
 
-# Several calls in one transaction
+# --- Several calls in one transaction
 
 
-def test_a_predecessor_is_cancelled_and_retried_in_one_transaction():
+def test_cancel_and_retry_predecessor_in_one_transaction():
     jobs = dispatch(chain(spec(), spec(), spec()))
     with transaction.atomic():
-        selection(jobs[:2]).cancel()
-        selection(jobs).retry()
+        queryset_for(jobs[:2]).cancel()
+        queryset_for(jobs).retry()
     assert states(jobs) == ["pending", "blocked", "blocked"]
 
 
-def test_a_follower_is_retried_before_its_predecessor_in_one_transaction():
+def test_retry_follower_before_predecessor_in_one_transaction():
     jobs = dispatch(chain(spec(), spec()))
     run_jobs()
     with transaction.atomic():
@@ -190,7 +190,7 @@ def test_a_follower_is_retried_before_its_predecessor_in_one_transaction():
 
 @pytest.mark.parametrize("verb", ["cancel", "remove"])
 @pytest.mark.parametrize("dispatch_first", [True, False])
-def test_a_new_follower_of_a_job_that_ends_in_the_same_transaction(
+def test_new_follower_is_cancelled_with_predecessor_in_same_transaction(
     verb, dispatch_first
 ):
     jobs = dispatch([spec()])
@@ -198,5 +198,5 @@ def test_a_new_follower_of_a_job_that_ends_in_the_same_transaction(
         if not dispatch_first:
             jobs[0].cancel()
         followers = dispatch(chain(spec(after=jobs), spec()))
-        getattr(selection(jobs), verb)()
+        getattr(queryset_for(jobs), verb)()
     assert states(followers) == ["cancelled"] * 2

@@ -1,4 +1,4 @@
-"""Old code beside a newer schema: what it does not know it leaves alone."""
+"""Old code running against a newer schema leaves jobs with unknown statuses alone."""
 
 import uuid
 
@@ -13,22 +13,23 @@ from tests.support.job_rows import claim, ids, row
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-# A state that some later version may have.
-LATER = "archived"
+# A status that a future version might add.
+FUTURE_STATUS = "archived"
 
 
 @pytest.fixture
 def later_schema():
-    """The table as a later version may leave it: with a state that this one has not."""
-    bounds = [
+    """Disable the status constraints, to simulate a newer schema with an extra status."""
+    status_constraints = [
         constraint
         for constraint in Job._meta.constraints
         if constraint.name
         in ("leasequeue_running_has_lease", "leasequeue_final_has_end")
     ]
-    assert len(bounds) == 2
+    assert len(status_constraints) == 2
     if connection.vendor == "sqlite":
-        # It would make the table anew for each, with the others as the model has them.
+        # SQLite rebuilds the table from the model to remove a constraint, which would
+        # restore the other one.
         with connection.cursor() as cursor:
             cursor.execute("PRAGMA ignore_check_constraints = ON")
             yield
@@ -36,34 +37,32 @@ def later_schema():
             cursor.execute("PRAGMA ignore_check_constraints = OFF")
         return
     with connection.schema_editor() as editor:
-        for constraint in bounds:
+        for constraint in status_constraints:
             editor.remove_constraint(Job, constraint)
     yield
     Job.objects.all().delete()
     with connection.schema_editor() as editor:
-        for constraint in bounds:
+        for constraint in status_constraints:
             editor.add_constraint(Job, constraint)
 
 
-def test_case_186_a_state_of_a_later_version_is_left_alone(later_schema):
-    """The worker goes on with the rest, and no verb touches the row."""
-    strange = JobFactory(status=LATER, queue="mail", dedup_id="k")
-    before = row(strange)
+def test_job_with_unknown_status_is_left_unchanged(later_schema):
+    """The worker runs the other jobs, and no operation changes the unknown one."""
+    unknown_job = JobFactory(status=FUTURE_STATUS, queue="mail", dedup_id="k")
+    before = row(unknown_job)
     plain = JobFactory(queue="mail")
     [held] = claim()
     assert ids([held]) == [plain.pk]
     Job.objects.settle([(held, Succeeded("1"))])
     assert row(plain)["status"] == Status.SUCCEEDED
-    assert Job.objects.filter(pk=strange.pk).cancel().unchanged == {strange.pk}
+    assert Job.objects.filter(pk=unknown_job.pk).cancel().unchanged == {unknown_job.pk}
     assert Job.objects.release(uuid.uuid4()) == set()
-    assert row(strange) == before
+    assert row(unknown_job) == before
 
 
-def test_case_186_the_admin_shows_a_state_of_a_later_version(
-    later_schema, admin_client
-):
-    strange = JobFactory(status=LATER)
-    for path in ("", f"{strange.pk}/change/"):
+def test_admin_shows_job_with_unknown_status(later_schema, admin_client):
+    unknown_job = JobFactory(status=FUTURE_STATUS)
+    for path in ("", f"{unknown_job.pk}/change/"):
         response = admin_client.get(f"/admin/leasequeue/job/{path}")
         assert response.status_code == 200
-        assert LATER in response.content.decode()
+        assert FUTURE_STATUS in response.content.decode()

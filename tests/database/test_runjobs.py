@@ -1,4 +1,4 @@
-"""manage.py runjobs: its options, draining, and what jobs do to it."""
+"""Tests for the runjobs command: options, draining and misbehaving jobs."""
 
 import gc
 import itertools
@@ -43,36 +43,36 @@ from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, gate, options, statuses, with_worker_tasks
 
 pytestmark = pytest.mark.django_db(transaction=True)
-# System checks look at both.
+# The system checks access both databases.
 every_database = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
 
 @pytest.fixture(autouse=True)
-def known():
+def register_worker_tasks():
     with with_worker_tasks():
         yield
 
 
 @pytest.fixture
 def drain(worker_process):
-    """Run `runjobs --drain` to its end; returns (exit code, output)."""
+    """Return a function that runs `runjobs --drain` and returns (exit code, output)."""
 
-    def run(*arguments, settings=None, **given):
+    def run(*arguments, settings=None, **kwargs):
         settings = {**SETTINGS, **(settings or {})}
-        process = worker_process("--drain", *arguments, settings=settings, **given)
+        process = worker_process("--drain", *arguments, settings=settings, **kwargs)
         return process.wait(), process.output
 
     return run
 
 
-def found_in(folder):
-    """Return the environment in which modules of a folder can be imported."""
+def env_with_pythonpath(folder):
+    """Return environment variables that add the directory to PYTHONPATH."""
     return {"PYTHONPATH": os.pathsep.join([str(folder), *sys.path])}
 
 
 @pytest.fixture
-def drain_here(capsys):
-    """Drain in this process, which starts quickly; returns what was printed."""
+def drain_in_process(capsys):
+    """Return a function that drains in this process (for speed) and returns the stderr."""
 
     def run(*arguments, threads=2, **options):
         call_command(
@@ -132,16 +132,16 @@ def drain_here(capsys):
         ),
     ],
 )
-def test_options_that_make_no_sense_are_refused(arguments, message):
+def test_invalid_options_are_rejected(arguments, message):
     with pytest.raises(CommandError, match=message) as caught:
         call_command("runjobs", *arguments)
     assert caught.value.returncode == (2 if "--job=1" in arguments else 1)
 
 
 @every_database
-def test_each_exclude_counts_and_a_misspelt_one_is_logged(drain_here, caplog):
+def test_exclude_is_repeatable_and_typo_is_logged(drain_in_process, caplog):
     jobs = [JobFactory(queue=name) for name in ("video", "mail")]
-    drain_here(
+    drain_in_process(
         "--exclude=video", "--exclude=mail", "--exclude=defualt", skip_checks=False
     )
     assert [row(job)["attempts"] for job in jobs] == [0, 0]
@@ -149,19 +149,19 @@ def test_each_exclude_counts_and_a_misspelt_one_is_logged(drain_here, caplog):
     assert "'defualt'" in line and line.endswith("Did you mean 'default'?")
 
 
-def test_where_no_memory_is_told_there_is_no_limit_of_it(monkeypatch):
+def test_max_memory_is_rejected_without_proc(monkeypatch):
     monkeypatch.setattr(child_process, "tells_memory", lambda: False)
     with pytest.raises(CommandError, match="needs /proc"):
         call_command("runjobs", "--max-memory=100")
 
 
-def test_a_database_that_does_not_exist_is_told_with_those_that_do():
+def test_unknown_database_error_lists_aliases():
     with pytest.raises(CommandError, match=r"no database 'nowhere'\. .* has default"):
         call_command("runjobs", database="nowhere")
 
 
 @pytest.mark.parametrize("key", ["PROCESSES", "THREADS", "ASYNC_TASKS"])
-def test_a_wrong_setting_is_told_by_its_name(settings, key):
+def test_invalid_setting_error_names_setting(settings, key):
     settings.LEASEQUEUE = {**SETTINGS, key: 0}
     with pytest.raises(
         CommandError, match=rf"LEASEQUEUE\['{key}'\] must be at least 1"
@@ -173,12 +173,12 @@ def test_a_wrong_setting_is_told_by_its_name(settings, key):
 
 
 @every_database
-def test_a_drain_of_only_unknown_queues_is_an_error(capsys, settings):
-    """Such as a misspelt one: it would end at once, as if all were done."""
+def test_draining_only_unknown_queues_is_an_error(capsys, settings):
+    """Otherwise, a drain of a misspelt queue would exit immediately as if it had succeeded."""
 
     def drain_here(*arguments):
-        given = ["runjobs", "--in-process", "--drain", *arguments]
-        call_command(*given, skip_checks=False)
+        kwargs = ["runjobs", "--in-process", "--drain", *arguments]
+        call_command(*kwargs, skip_checks=False)
         return capsys.readouterr().err
 
     with pytest.raises(
@@ -193,7 +193,7 @@ def test_a_drain_of_only_unknown_queues_is_an_error(capsys, settings):
 
 @every_database
 @pytest.mark.parametrize("skip_checks", [False, True])
-def test_a_worker_without_any_task_is_refused(monkeypatch, skip_checks):
+def test_worker_without_tasks_is_an_error(monkeypatch, skip_checks):
     monkeypatch.setattr(registry, "autodiscover", lambda: None)
     with (
         mock.patch.dict(registry._tasks, clear=True),
@@ -204,7 +204,7 @@ def test_a_worker_without_any_task_is_refused(monkeypatch, skip_checks):
 
 
 @every_database
-def test_unknown_queues_are_told_once(settings, caplog):
+def test_unknown_queues_are_logged_once(settings, caplog):
     settings.LEASEQUEUE = {**SETTINGS, "QUEUES": {"set": {"LEASE": 600}}}
     JobFactory(queue="used", scheduled=True)
     queues = "--queues=default,used,set,defualt,mial"
@@ -223,22 +223,22 @@ def test_unknown_queues_are_told_once(settings, caplog):
     assert "'mail'" in line
 
 
-def test_without_a_settings_module_children_are_refused(monkeypatch):
+def test_child_processes_require_settings_module(monkeypatch):
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE")
     with pytest.raises(CommandError, match="--in-process"):
         call_command("runjobs", "--drain")
 
 
-def test_what_a_child_runs_before_django_is_set_up_starts_no_worker(monkeypatch):
-    """Each of its children would start another one, without end."""
+def test_runjobs_cannot_be_started_inside_child_process(monkeypatch):
+    """If a child's startup code ran runjobs, each child would start another worker forever."""
     monkeypatch.setenv("LEASEQUEUE_CHILD", "{}")
     with pytest.raises(CommandError, match="only if LEASEQUEUE_CHILD is not in"):
         call_command("runjobs", "--drain")
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_children_that_would_open_another_database_are_refused():
-    """A test's database is not the one that the settings name: they would run real jobs."""
+def test_child_processes_are_rejected_on_test_database():
+    """Children would connect to the database in the settings, and run real jobs from it."""
     with scratch_database() as alias:
         with pytest.raises(
             CommandError, match=r"such as a test database.*Use --in-process, or"
@@ -248,7 +248,7 @@ def test_children_that_would_open_another_database_are_refused():
 
 
 @pytest.mark.skipif("connection.vendor != 'sqlite'", reason="SQLite only")
-def test_children_that_could_not_open_a_database_in_memory_are_refused(monkeypatch):
+def test_child_processes_are_rejected_on_in_memory_database(monkeypatch):
     monkeypatch.setattr(connection, "is_in_memory_db", lambda: True, raising=False)
     with pytest.raises(CommandError, match="Use --in-process, or"):
         call_command("runjobs", "--drain")
@@ -259,7 +259,7 @@ def test_children_that_could_not_open_a_database_in_memory_are_refused(monkeypat
     [(["--drain"], 1), (["--drain", "--in-process"], 1), (["--job=1"], 2)],
     ids=str,
 )
-def test_in_a_transaction_nothing_is_run(arguments, code):
+def test_runjobs_in_transaction_is_rejected(arguments, code):
     with (
         transaction.atomic(),
         pytest.raises(
@@ -272,7 +272,7 @@ def test_in_a_transaction_nothing_is_run(arguments, code):
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.parametrize(("arguments", "code"), [([], 1), (["--job=1"], 2)])
-def test_188_a_database_without_our_tables_is_refused(arguments, code):
+def test_unmigrated_database_is_rejected(arguments, code):
     lacks = r"lacks 0001_initial.*migrate --database"
     with (
         scratch_database(migrated=False) as alias,
@@ -282,9 +282,7 @@ def test_188_a_database_without_our_tables_is_refused(arguments, code):
     assert refused.value.returncode == code
 
 
-def test_097_a_database_that_does_not_answer_at_the_start_is_waited_for(
-    monkeypatch, caplog
-):
+def test_migration_check_tolerates_unreachable_database(monkeypatch, caplog):
     def refuse(connection):
         raise OperationalError("connection refused")
 
@@ -293,9 +291,7 @@ def test_097_a_database_that_does_not_answer_at_the_start_is_waited_for(
     assert "Waiting for the database" in caplog.text
 
 
-def test_097_system_checks_that_need_a_database_do_not_keep_it_from_starting(
-    monkeypatch, caplog
-):
+def test_database_error_in_system_checks_does_not_prevent_start(monkeypatch, caplog):
     def refuse(*args, **kwargs):
         raise OperationalError("connection refused")
 
@@ -309,7 +305,7 @@ def test_097_system_checks_that_need_a_database_do_not_keep_it_from_starting(
 # --- Draining
 
 
-def test_a_drain_runs_what_is_due_and_leaves_the_rest(drain):
+def test_drain_runs_only_due_jobs(drain):
     jobs = [tasks.add.dispatch(n, 1).job for n in range(20)]
     delayed = tasks.add.using(delay=3600).dispatch(1, 1).job
     code, output = drain("--processes=2", "--threads=2")
@@ -321,8 +317,8 @@ def test_a_drain_runs_what_is_due_and_leaves_the_rest(drain):
     assert "ERROR" not in output
 
 
-def test_a_drain_that_failed_a_job_exits_with_one(drain):
-    """And its log says why, with a LOGGING that disables the loggers it does not name."""
+def test_drain_with_failed_job_exits_with_1(drain):
+    """The failure is logged even if LOGGING disables the loggers that it doesn't list."""
     failed, good = tasks.fail.dispatch().job, tasks.add.dispatch(1, 1).job
     code, output = drain(
         env={"DJANGO_SETTINGS_MODULE": "tests.support.settings.logged"}
@@ -336,171 +332,177 @@ def test_a_drain_that_failed_a_job_exits_with_one(drain):
     assert "1 job failed." in output
 
 
-def test_a_drain_of_nothing_exits_with_zero(drain):
+def test_drain_without_jobs_exits_with_0(drain):
     code, output = drain("--processes=2")
     assert code == 0
     assert "Drained: nothing was due." in output
 
 
-def test_a_drain_runs_retries_that_are_due_at_once(drain_here, tmp_path):
+def test_drain_runs_immediate_retries(drain_in_process, tmp_path):
     job = worker_tasks.fail_until.dispatch(str(tmp_path / "runs"), 2).job
-    assert "1 succeeded, 2 to be retried" in drain_here()
+    assert "1 succeeded, 2 to be retried" in drain_in_process()
     assert (row(job)["result"], row(job)["attempts"]) == ("at last", 3)
 
 
-def test_a_drain_recovers_jobs_whose_lease_is_past(drain_here, caplog):
+def test_drain_recovers_jobs_with_expired_lease(drain_in_process, caplog):
     caplog.set_level("INFO", "django_leasequeue.jobs")
     job = JobFactory(expired=True, queue="default")
-    drain_here()
+    drain_in_process()
     assert row(job)["status"] == Status.SUCCEEDED
     assert row(job)["recoveries"] == 1
-    [line] = [one for one in caplog.records if one.name == "django_leasequeue.jobs"]
+    [line] = [
+        record for record in caplog.records if record.name == "django_leasequeue.jobs"
+    ]
     assert (line.job_id, line.change) == (job.pk, "recovered")
 
 
-def test_a_drain_ends_only_when_all_children_are_done(worker_process, tmp_path):
-    """While one child runs a job, its idle sibling waits for what may follow from it."""
-    with gate(tmp_path) as shut:
-        worker_tasks.pass_gate.dispatch(shut.path, "first")
+def test_drain_waits_for_all_children(worker_process, tmp_path):
+    """While one child runs a job, an idle child stays alive for any follow-up jobs."""
+    with gate(tmp_path) as job_gate:
+        worker_tasks.pass_gate.dispatch(job_gate.path, "first")
         process = worker_process(
             "--drain", "--processes=2", "--threads=1", settings=SETTINGS
         )
         eventually(lambda: statuses()[Status.RUNNING] == 1)
-        worker_tasks.pass_gate.dispatch(shut.path, "second")
+        worker_tasks.pass_gate.dispatch(job_gate.path, "second")
         eventually(lambda: statuses()[Status.RUNNING] == 2)
         assert process.is_running
         assert len(set(Job.objects.values_list("worker", flat=True))) == 2
-        shut.open()
+        job_gate.open()
         assert process.wait() == 0
-        assert len(shut.runs()) == 2
+        assert len(job_gate.runs()) == 2
 
 
 @pytest.mark.slow
-def test_a_drain_ends_if_its_children_can_not_start(drain, tmp_path):
+def test_drain_exits_if_children_cannot_start(drain, tmp_path):
     (tmp_path / "broken_tasks.py").write_text("import no_such_module\n")
-    # Without the checks, which would have refused to start.
+    # Skip the system checks, which would stop the command before it starts any children.
     code, output = drain(
         "--skip-checks",
         settings={"TASK_MODULES": ["broken_tasks"]},
-        env=found_in(tmp_path),
+        env=env_with_pythonpath(tmp_path),
     )
     assert code == 1
     assert "no_such_module" in output
     assert "The child processes died during startup." in output
-    # 153: with a growing pause.
+    # Children are restarted with an increasing delay.
     assert "starts in 0 s" in output
     assert "starts in 2 s" in output
 
 
-def test_a_signal_ends_the_import_of_tasks(worker_process, tmp_path):
-    """A module may wait for a server that does not answer."""
+def test_sigterm_interrupts_task_import(worker_process, tmp_path):
+    """An import can hang, for example while it waits for an unresponsive server."""
     (tmp_path / "waiting_tasks.py").write_text(
         "import threading\n"
         "print('The import waits.', flush=True)\n"
         "threading.Event().wait()\n"
     )
     settings = {"TASK_MODULES": ["waiting_tasks"]}
-    process = worker_process(settings=settings, env=found_in(tmp_path))
+    process = worker_process(settings=settings, env=env_with_pythonpath(tmp_path))
     process.wait_for("The import waits.")
     process.send(signal.SIGTERM)
     assert process.wait() == 0
 
 
-def test_on_a_terminal_a_drain_shows_a_bar(tmp_path):
+def test_drain_shows_progress_bar_on_terminal(tmp_path):
     tasks.add.dispatch(1, 1)
-    ours, theirs = pty.openpty()
-    termios.tcsetwinsize(theirs, (24, 100))
+    master_fd, slave_fd = pty.openpty()
+    termios.tcsetwinsize(slave_fd, (24, 100))
     process = subprocess.Popen(
         [sys.executable, "-m", "django", "runjobs", "--drain", "--verbosity=0"],
         stdin=subprocess.DEVNULL,
-        stdout=theirs,
-        stderr=theirs,
+        stdout=slave_fd,
+        stderr=slave_fd,
         env=worker_environment(),
         cwd=Path(__file__).parents[2],
     )
-    os.close(theirs)
+    os.close(slave_fd)
     shown = b""
     while True:
         try:
-            shown += os.read(ours, 65536)
+            shown += os.read(master_fd, 65536)
         except OSError:  # the other end is closed
             break
-    os.close(ours)
+    os.close(master_fd)
     assert process.wait(120) == 0
     assert "1/1" in shown.decode()
     assert "1 succeeded" in shown.decode()
 
 
-# --- Queues and numbers
+# --- Queue selection and counts
 
 
-def test_queues_are_taken_in_order_and_excluded_ones_never(drain_here, tmp_path):
+def test_queue_order_and_exclude(drain_in_process, tmp_path):
     path = str(tmp_path / "runs")
     Path(path).touch()
     for queue in ("late", "other", "never", "early"):
         tasks.record_run.using(queue=queue).dispatch(path, queue)
-    drain_here("--queues=early,*,late", "--exclude=never", threads=1)
+    drain_in_process("--queues=early,*,late", "--exclude=never", threads=1)
     assert Path(path).read_text().split() == ["early", "other", "late"]
     assert statuses()[Status.PENDING] == 1
 
 
-def test_a_drain_counts_only_the_queues_that_it_takes(drain_here):
+def test_drain_only_counts_selected_queues(drain_in_process):
     for queue in ("a", "b", "c"):
         tasks.add.using(queue=queue).dispatch(1, 1)
-    assert "Draining: 1 job is due." in drain_here("--queues=a")
-    assert "Draining: 1 job is due." in drain_here("--exclude=a,c")
+    assert "Draining: 1 job is due." in drain_in_process("--queues=a")
+    assert "Draining: 1 job is due." in drain_in_process("--exclude=a,c")
 
 
-def test_a_drain_ends_with_what_still_waits(drain_here):
-    """With the next time in the project's zone."""
+def test_drain_summary_lists_waiting_jobs(drain_in_process):
+    """The next due time is shown in the project's time zone."""
     tasks.add.dispatch(1, 1)
     for queue in ("default", "aside"):
         for hour in (12, 18):
             at = datetime(2126, 1, 2, hour, tzinfo=UTC)
             tasks.add.using(queue=queue, run_at=at).dispatch(1, 1)
     tasks.add.using(queue="aside").dispatch(1, 1)
-    output = drain_here("--queues=default")
+    output = drain_in_process("--queues=default")
     assert output.splitlines()[-1] == (
         "Drained: 1 succeeded. Still waiting: 5 jobs: 2 not due yet (the next at 2126-01-02 "
         "08:30:00 NST), 3 in queues that this worker does not serve."
     )
 
 
-def test_a_drain_runs_what_waits_for_a_group_once_that_is_done(drain_here):
+def test_drain_runs_after_group_job_once_group_finishes(drain_in_process):
     for group in ("a", "b"):
         tasks.add.using(group=group).dispatch(1, 1)
         tasks.add.using(after_group=group).dispatch(1, 1)
     tasks.add.using(group="b", delay=3600).dispatch(1, 1)
-    output = drain_here()
+    output = drain_in_process()
     assert "Draining: 2 jobs are due." in output
     assert "Drained: 3 succeeded. Still waiting: 2 jobs: 1 not due yet (" in output
     assert output.endswith("), 1 blocked by a limit or by other jobs.\n")
 
 
-def test_a_drain_that_is_stopped_tells_what_is_due_still(drain_here):
+def test_stopped_drain_reports_remaining_due_jobs(drain_in_process):
     for _ in range(3):
         tasks.add.dispatch(1, 1)
-    assert "Still waiting: 2 jobs: 2 due." in drain_here("--stop-after=1")
+    assert "Still waiting: 2 jobs: 2 due." in drain_in_process("--stop-after=1")
 
 
-def test_what_waits_for_the_end_of_the_calendar_is_told(drain_here):
-    """Up to a day early, since no zone may be in the year 10000."""
+def test_drain_summary_handles_datetime_max(drain_in_process):
+    """The time shown is up to a day early, so that no time zone overflows into year 10000."""
     tasks.add.using(run_at=datetime.max.replace(tzinfo=UTC)).dispatch(1, 1)
     with timezone.override("Asia/Tokyo"):
-        assert "1 not due yet (the next at 9999-12-31 08:59:59 JST" in drain_here()
+        assert (
+            "1 not due yet (the next at 9999-12-31 08:59:59 JST" in drain_in_process()
+        )
 
 
-def test_what_waits_is_left_out_if_the_database_does_not_say(drain_here, monkeypatch):
+def test_drain_summary_omits_waiting_jobs_on_database_error(
+    drain_in_process, monkeypatch
+):
     def refuse(options):
         raise OperationalError("gone away")
 
     monkeypatch.setattr(runjobs, "describe_remaining", refuse)
     tasks.add.using(delay=3600).dispatch(1, 1)
-    assert drain_here().splitlines()[-1] == "Drained: nothing was due."
+    assert drain_in_process().splitlines()[-1] == "Drained: nothing was due."
 
 
 @pytest.mark.parametrize("processes", [1, 2])
-def test_stop_after_ends_the_worker_after_so_many(worker_process, processes):
+def test_stop_after_limits_number_of_jobs(worker_process, processes):
     for n in range(10):
         tasks.add.dispatch(n, 1)
     process = worker_process("--stop-after=5", f"--processes={processes}")
@@ -508,41 +510,41 @@ def test_stop_after_ends_the_worker_after_so_many(worker_process, processes):
     assert statuses() == {Status.SUCCEEDED: 5, Status.PENDING: 5}
 
 
-def test_async_tasks_run_in_the_event_loop(drain_here):
+def test_async_tasks_run_in_the_event_loop(drain_in_process):
     jobs = [worker_tasks.add_soon.dispatch(n, 1).job for n in range(30)]
-    drain_here("--async-tasks=10")
+    drain_in_process("--async-tasks=10")
     assert [row(job)["result"] for job in jobs] == [n + 1 for n in range(30)]
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_184_it_works_on_the_database_that_it_is_given(drain):
-    theirs = tasks.add.using(database="other").dispatch(1, 1).job
-    ours = tasks.add.dispatch(1, 1).job
+def test_database_option(drain):
+    other_job = tasks.add.using(database="other").dispatch(1, 1).job
+    default_job = tasks.add.dispatch(1, 1).job
     assert drain("--database=other")[0] == 0
-    assert row(theirs, using="other")["status"] == Status.SUCCEEDED
-    assert row(ours)["status"] == Status.PENDING
+    assert row(other_job, using="other")["status"] == Status.SUCCEEDED
+    assert row(default_job)["status"] == Status.PENDING
 
 
-# --- What jobs do to it
+# --- Misbehaving jobs
 
 
-def test_079_072_bad_jobs_end_neither_the_worker_nor_the_good_ones(drain):
+def test_bad_jobs_do_not_affect_worker_or_other_jobs(drain):
     unknown = JobFactory(task="renamed.task", queue="default")
     broken = JobFactory(args={"not": "a list"}, queue="default")
-    left = [worker_tasks.leave.dispatch(code).job for code in (0, 3)]
+    exiting = [worker_tasks.leave.dispatch(code).job for code in (0, 3)]
     good = [tasks.add.dispatch(n, 1).job for n in range(10)]
     code, output = drain("--threads=1")
     assert code == 1
     assert row(unknown)["status"] == Status.PENDING
     assert row(unknown)["errors"][0]["exception_class"].endswith("UnknownTask")
     assert row(broken)["status"] == Status.FAILED
-    assert [row(job)["status"] for job in left] == [Status.FAILED] * 2
+    assert [row(job)["status"] for job in exiting] == [Status.FAILED] * 2
     assert [row(job)["status"] for job in good] == [Status.SUCCEEDED] * 10
     assert "was lost" not in output
 
 
 @pytest.mark.slow
-def test_062_jobs_that_end_their_process_are_stopped_and_the_others_run(drain):
+def test_jobs_that_kill_their_process_fail_and_others_run(drain):
     droppers = [worker_tasks.drop_dead.dispatch(code).job for code in (7, 0)]
     good = [tasks.add.dispatch(n, 1).job for n in range(5)]
     code, output = drain("--threads=1")
@@ -556,24 +558,24 @@ def test_062_jobs_that_end_their_process_are_stopped_and_the_others_run(drain):
     assert [row(job)["status"] for job in good] == [Status.SUCCEEDED] * 5
 
 
-# --- In one process
+# --- In-process worker
 
 
-def test_in_process_it_drains_in_the_calling_process(drain_here):
+def test_in_process_drain_runs_jobs_in_calling_process(drain_in_process):
     job = tasks.record_effect.dispatch("here").job
-    assert "Drained: 1 succeeded." in drain_here()
+    assert "Drained: 1 succeeded." in drain_in_process()
     assert row(job)["status"] == Status.SUCCEEDED
     assert Effect.objects.get().pid == os.getpid()
 
 
-def test_in_process_a_failure_is_a_command_error(drain_here):
+def test_in_process_job_failure_raises_command_error(drain_in_process):
     tasks.fail.dispatch()
     with pytest.raises(CommandError, match="1 job failed") as caught:
-        drain_here()
+        drain_in_process()
     assert caught.value.returncode == 1
 
 
-def test_150_in_a_thread_it_runs_until_it_is_stopped(settings):
+def test_in_process_worker_runs_in_thread_until_stopped(settings):
     handlers = [signal.getsignal(n) for n in (signal.SIGTERM, signal.SIGINT)]
     workers = [InProcess(options(), DrainProgress()) for _ in range(2)]
     with in_thread(workers[0].run) as first, in_thread(workers[1].run) as second:
@@ -586,8 +588,8 @@ def test_150_in_a_thread_it_runs_until_it_is_stopped(settings):
     assert handlers == [signal.getsignal(n) for n in (signal.SIGTERM, signal.SIGINT)]
 
 
-def test_in_process_a_stop_waits_for_no_database(monkeypatch):
-    """Nor for whatever else keeps the loop."""
+def test_in_process_stop_does_not_wait_for_blocked_loop(monkeypatch):
+    """The worker stops even if its loop is stuck, for example on the database."""
     monkeypatch.setattr(in_process, "GRACE", 0)
     kept = threading.Event()
     worker = InProcess(options(shutdown_timeout=0), DrainProgress())
@@ -597,8 +599,8 @@ def test_in_process_a_stop_waits_for_no_database(monkeypatch):
     kept.set()
 
 
-def test_in_process_a_signal_is_heard_though_a_module_of_tasks_ignores_it(monkeypatch):
-    """As by run_job(), which may be the first to import it."""
+def test_in_process_handles_sigterm_ignored_by_task_module(monkeypatch):
+    """A worker started by run_job() may be the first to import the task module."""
 
     def load():
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -611,8 +613,8 @@ def test_in_process_a_signal_is_heard_though_a_module_of_tasks_ignores_it(monkey
     assert worker.stop.why == "SIGTERM"
 
 
-def test_in_process_a_lost_lease_is_told_to_the_task(announcement, monkeypatch):
-    # A lease that lasts, whatever the machine has to do, and is soon renewed.
+def test_in_process_task_is_notified_of_lost_lease(announcement, monkeypatch):
+    # Keep the long lease, so that it can't expire on a busy machine, but renew it frequently.
     monkeypatch.setattr(lease_table, "_PART", 1000)
     job = worker_tasks.wait_until_lost.dispatch(announcement.path).job
     progress = DrainProgress()
@@ -629,8 +631,8 @@ def test_in_process_a_lost_lease_is_told_to_the_task(announcement, monkeypatch):
     assert row(job)["attempts"] == 0
 
 
-def test_102_threads_close_their_connections(drain_here, monkeypatch):
-    # Nor does the pruner open one, however long this takes.
+def test_worker_threads_close_their_connections(drain_in_process, monkeypatch):
+    # Stop the pruner from opening a connection, however long the test takes.
     monkeypatch.setattr(pruner, "_PRUNE_EVERY", 3600)
     opened = []
 
@@ -642,27 +644,30 @@ def test_102_threads_close_their_connections(drain_here, monkeypatch):
         for n in range(20):
             tasks.record_effect.dispatch(f"{n}")
         opened.clear()
-        drain_here()
+        drain_in_process()
     finally:
         connection_created.disconnect(note)
-    ours = connections["default"]
-    still = [c for c in opened if c.connection is not None and c is not ours]
+    test_connection = connections["default"]
+    still_open = [
+        c for c in opened if c.connection is not None and c is not test_connection
+    ]
     assert opened
-    assert still == []
-    # Two threads for jobs, settler, keeper, run counter, loop, and the command itself.
+    assert still_open == []
+    # One connection each for the two job threads, the settler, the lease keeper, the
+    # run counter, the loop and the command.
     assert len({id(c) for c in opened}) <= 7
     names = {t.name for t in threading.enumerate() if t.name.startswith("leasequeue")}
     assert names <= {
         "leasequeue-watchdog"
-    }  # has no connection, and lives as the process
+    }  # has no connection, and lives as long as the process
 
 
-# --- Other ways to start it
+# --- Other ways to start a worker
 
 
 @pytest.mark.slow
-def test_it_works_beside_django_extensions(drain, tmp_path):
-    """Its runjobs shadows ours; children are started by module, never by command name."""
+def test_works_alongside_django_extensions(drain, tmp_path):
+    """django-extensions shadows runjobs, so children are started by module, not by command."""
     commands = tmp_path / "django_extensions" / "management" / "commands"
     commands.mkdir(parents=True)
     for folder in (commands, commands.parent, commands.parent.parent):
@@ -676,13 +681,13 @@ def test_it_works_beside_django_extensions(drain, tmp_path):
         "INSTALLED_APPS = ['django_extensions', *INSTALLED_APPS]\n"
     )
     job = tasks.add.dispatch(1, 1).job
-    env = {**found_in(tmp_path), "DJANGO_SETTINGS_MODULE": "shadowed"}
+    env = {**env_with_pythonpath(tmp_path), "DJANGO_SETTINGS_MODULE": "shadowed"}
     code, output = drain(command="runours", env=env)
     assert (code, row(job)["status"]) == (0, Status.SUCCEEDED), output
 
 
-def test_151_changed_code_is_used_at_once(worker_process, tmp_path):
-    """Beside a job that still runs, and also after a save by which nothing could be loaded."""
+def test_reload_uses_changed_code_immediately(worker_process, tmp_path):
+    """Reloading works while a job is running, and after a save that broke the import."""
     module = tmp_path / "changing_tasks.py"
     source = (
         "from django_leasequeue import task\n"
@@ -700,7 +705,7 @@ def test_151_changed_code_is_used_at_once(worker_process, tmp_path):
         module.write_text(text)
         os.utime(module, (at := next(saved_at), at))
 
-    def asked():
+    def get_running_version():
         job = JobFactory(task="changing_tasks.version", args=[], queue="a")
         eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
         return row(job)["result"]
@@ -710,34 +715,34 @@ def test_151_changed_code_is_used_at_once(worker_process, tmp_path):
         **SETTINGS,
         "TASK_MODULES": ["changing_tasks", "tests.support.tasks.worker_tasks"],
     }
-    with gate(tmp_path) as shut:
+    with gate(tmp_path) as job_gate:
         process = worker_process(
             *["--reload", "--processes=2", "--threads=1", "--shutdown-timeout=600"],
             settings=settings,
-            env=found_in(tmp_path),
+            env=env_with_pythonpath(tmp_path),
         )
         running = JobFactory(
-            task="changing_tasks.version_behind_gate", args=[shut.path], queue="a"
+            task="changing_tasks.version_behind_gate", args=[job_gate.path], queue="a"
         )
         eventually(lambda: row(running)["status"] == Status.RUNNING)
         eventually(lambda: process.output.count("is ready as worker") == 2)
         save(source.format(2))
         process.wait_for("changing_tasks.py has changed")
-        # Until an old child has heard of it, it may claim the next job.
-        left = "stopped claiming jobs: the code has changed"
-        eventually(lambda: process.output.count(left) == 2)
-        assert asked() == 2
+        # An old child could claim the next job until it has been notified of the change.
+        retire_message = "stopped claiming jobs: the code has changed"
+        eventually(lambda: process.output.count(retire_message) == 2)
+        assert get_running_version() == 2
         eventually(lambda: process.output.count("is ready as worker") == 4)
         save("import no_such_module")
-        eventually(lambda: process.output.count(left) == 4)
+        eventually(lambda: process.output.count(retire_message) == 4)
         process.wait_for("Waiting for it to change.")
         save(source.format(3))
-        assert asked() == 3
+        assert get_running_version() == 3
         assert row(running)["status"] == Status.RUNNING
-        shut.open()
+        job_gate.open()
         eventually(lambda: row(running)["status"] == Status.SUCCEEDED)
     assert (row(running)["result"], row(running)["recoveries"]) == (1, 0)
-    # Told once, not by each process and not at each of many tries.
+    # The import error is logged once, not once per process or per attempt.
     assert process.output.count("Traceback") == 1
     process.send(signal.SIGTERM)
     assert process.wait() == 0
@@ -745,12 +750,12 @@ def test_151_changed_code_is_used_at_once(worker_process, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["spawn", "forkserver", "fork"])
-def test_154_a_task_may_start_processes(worker_process, method):
-    """Its process is a module that can be imported once more, whatever the start method."""
+def test_task_can_use_multiprocessing(worker_process, method):
+    """The child's main module can be imported again, as some start methods require."""
     with with_worker_tasks():
         job = worker_tasks.double_elsewhere.dispatch(method, 21).job
         other = worker_tasks.thresholds_of_garbage.dispatch().job
     assert worker_process("--drain", settings=SETTINGS).wait() == 0
     assert (row(job)["status"], row(job)["result"]) == (Status.SUCCEEDED, 42)
-    # Put off only while the child imported its code.
+    # Garbage collection is only deferred while the child imports its code.
     assert row(other)["result"] == [*gc.get_threshold()]

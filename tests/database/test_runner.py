@@ -1,4 +1,4 @@
-"""worker.run.runner on real rows: claimed, run and settled, on each database."""
+"""Tests that claim, run and settle real jobs with the runner, on each database."""
 
 import json
 import sys
@@ -20,8 +20,8 @@ from tests.support.task_runs import NAME, claim, context_of, registered
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def work(function, **options):
-    """Run the next job as a worker does, whenever it is due; return its row afterwards."""
+def run_next_job(function, **options):
+    """Run the next job as a worker would, even if it isn't due, and return the updated job."""
     Job.objects.pending().update(run_at=DatabaseNow())
     job = claim()
     assert job, "there is nothing to claim"
@@ -33,7 +33,7 @@ def work(function, **options):
 
 
 def lose_worker():
-    """As if the worker that has the job died: its lease is past."""
+    """Simulate a dead worker by expiring the job's lease."""
     Job.objects.update(processing_until=DatabaseNow(-timedelta(seconds=1)))
 
 
@@ -42,7 +42,7 @@ def execute(sql, params=()):
         cursor.execute(sql, params)
 
 
-def make(*args, **fields):
+def create_job(*args, **fields):
     return JobFactory(**{"task": NAME, "args": list(args), **fields})
 
 
@@ -50,24 +50,24 @@ def fail(message="as asked"):
     raise ValueError(message)
 
 
-def test_a_success_is_stored():
-    make(20, 22)
-    job = work(lambda a, b: a + b)
+def test_success_is_stored():
+    create_job(20, 22)
+    job = run_next_job(lambda a, b: a + b)
     assert (job.status, job.result, job.attempts) == (Status.SUCCEEDED, 42, 1)
 
 
-def test_a_failure_is_stored():
-    make()
-    job = work(fail)
+def test_failure_is_stored():
+    create_job()
+    job = run_next_job(fail)
     assert (job.status, job.attempts) == (Status.FAILED, 1)
     assert job.errors[0]["message"] == "as asked"
 
 
-class OwnBase(BaseException):
+class CustomBaseException(BaseException):
     pass
 
 
-def raising(error):
+def task_raising(error):
     def task():
         raise error
 
@@ -76,25 +76,29 @@ def raising(error):
 
 @pytest.mark.parametrize(
     "error",
-    [OwnBase("odd"), MemoryError(), ExceptionGroup("several", [ValueError()])],
+    [
+        CustomBaseException("odd"),
+        MemoryError(),
+        ExceptionGroup("several", [ValueError()]),
+    ],
     ids=lambda error: type(error).__name__,
 )
-def test_case_071_exceptions_outside_the_usual_class_are_stored(error):
-    make(max_attempts=2)
-    job = work(raising(error))
+def test_unusual_exception_types_are_stored(error):
+    create_job(max_attempts=2)
+    job = run_next_job(task_raising(error))
     assert (job.status, job.attempts) == (Status.PENDING, 1)
     assert "Traceback" in job.errors[0]["traceback"]
-    assert work(raising(error)).status == Status.FAILED
+    assert run_next_job(task_raising(error)).status == Status.FAILED
 
 
 @pytest.mark.parametrize("code", [0, 3])
-def test_case_072_exits_respect_the_limit(code):
-    make(max_attempts=2)
-    assert work(lambda: sys.exit(code)).status == Status.PENDING
-    assert work(lambda: sys.exit(code)).status == Status.FAILED
+def test_sys_exit_counts_as_failed_attempt(code):
+    create_job(max_attempts=2)
+    assert run_next_job(lambda: sys.exit(code)).status == Status.PENDING
+    assert run_next_job(lambda: sys.exit(code)).status == Status.FAILED
 
 
-LONG = {
+LONG_MESSAGES = {
     "20 MB": "x" * 20_000_000,
     "emoji": "\U0001f600" * 1_000_000,
     "nul": "a\0b" * 10_000,
@@ -102,22 +106,22 @@ LONG = {
 }
 
 
-@pytest.mark.parametrize("message", LONG.values(), ids=LONG)
-def test_case_076_any_error_text_is_stored(message):
-    make()
-    job = work(lambda: fail(message))
+@pytest.mark.parametrize("message", LONG_MESSAGES.values(), ids=LONG_MESSAGES)
+def test_any_error_message_can_be_stored(message):
+    create_job()
+    job = run_next_job(lambda: fail(message))
     assert job.status == Status.FAILED
     assert 0 < len(job.errors[0]["message"]) <= 2_000
 
 
-def test_case_079_unknown_tasks_wait_fail_and_block_no_other_job():
+def test_unknown_tasks_eventually_fail_without_blocking_others():
     names = ["tests.renamed", "no.such.module.job", "os.path", "__main__.job"]
     for name in names:
-        make(task=name)
+        create_job(task=name)
     for _ in range(11 * len(names)):
-        work(fail)
-    make(1)
-    assert work(lambda a: a).status == Status.SUCCEEDED
+        run_next_job(fail)
+    create_job(1)
+    assert run_next_job(lambda a: a).status == Status.SUCCEEDED
     jobs = list(Job.objects.filter(task__in=names))
     assert {job.status for job in jobs} == {Status.FAILED}
     assert {job.attempts for job in jobs} == {0}
@@ -125,14 +129,14 @@ def test_case_079_unknown_tasks_wait_fail_and_block_no_other_job():
     assert {job.errors[0]["times"] for job in jobs} == {11}
 
 
-def test_case_079_thirty_seconds_pass_before_the_next_look():
-    make(task="tests.renamed")
-    job = work(fail)
+def test_unknown_task_is_retried_after_thirty_seconds():
+    create_job(task="tests.renamed")
+    job = run_next_job(fail)
     wait = job.run_at - job.last_attempted_at
     assert timedelta(seconds=29) < wait < timedelta(seconds=150)
 
 
-BROKEN = {
+INVALID_ARGUMENTS = {
     "invalid": ("args", "[1,", "not JSON"),
     "no list": ("args", '{"a": 1}', "not a list"),
     "no object": ("kwargs", "[1]", "not a dict"),
@@ -141,9 +145,11 @@ BROKEN = {
 }
 
 
-@pytest.mark.parametrize(("column", "text", "message"), BROKEN.values(), ids=BROKEN)
-def test_case_081_a_stored_call_that_cannot_be_decoded_or_bound(column, text, message):
-    make(1, max_attempts=2)
+@pytest.mark.parametrize(
+    ("column", "text", "message"), INVALID_ARGUMENTS.values(), ids=INVALID_ARGUMENTS
+)
+def test_invalid_stored_arguments_count_as_failed_attempt(column, text, message):
+    create_job(1, max_attempts=2)
     execute(f"UPDATE leasequeue_job SET {column} = %s", [text])
 
     def status():
@@ -160,14 +166,14 @@ def test_case_081_a_stored_call_that_cannot_be_decoded_or_bound(column, text, me
         assert status() == expected
 
 
-def test_case_081_a_function_that_changed_since_the_dispatch():
-    make(1, max_attempts=3)
-    assert work(lambda a, b: a).status == Status.PENDING
-    assert work(lambda a, b=2: a + b).result == 3
+def test_task_signature_changed_since_dispatch():
+    create_job(1, max_attempts=3)
+    assert run_next_job(lambda a, b: a).status == Status.PENDING
+    assert run_next_job(lambda a, b=2: a + b).result == 3
 
 
 @pytest.mark.parametrize("end", ["raise", "return"])
-def test_case_082_a_job_that_leaves_an_aborted_transaction(end):
+def test_job_leaving_aborted_transaction_does_not_affect_next_job(end):
     def task():
         execute("BEGIN")
         try:
@@ -176,15 +182,15 @@ def test_case_082_a_job_that_leaves_an_aborted_transaction(end):
             if end == "raise":
                 raise
 
-    make()
-    job = work(task)
+    create_job()
+    job = run_next_job(task)
     assert job.status == Status.FAILED
-    make(1)
-    assert work(lambda a: Effect.objects.count()).status == Status.SUCCEEDED
+    create_job(1)
+    assert run_next_job(lambda a: Effect.objects.count()).status == Status.SUCCEEDED
 
 
 @pytest.mark.parametrize("own_block", [False, True])
-def test_case_084_a_callback_that_raises_is_a_failed_attempt(own_block):
+def test_on_commit_callback_error_is_failed_attempt(own_block):
     def task():
         if not own_block:
             transaction.on_commit(fail)
@@ -193,93 +199,97 @@ def test_case_084_a_callback_that_raises_is_a_failed_attempt(own_block):
                 Effect.objects.create(name="committed")
                 transaction.on_commit(fail)
 
-    make()
-    job = work(task)
+    create_job()
+    job = run_next_job(task)
     assert (job.status, job.attempts) == (Status.FAILED, 1)
     assert job.errors[0]["message"] == "as asked"
     assert Effect.objects.count() == own_block
-    make()
-    assert work(lambda: 1).status == Status.SUCCEEDED
+    create_job()
+    assert run_next_job(lambda: 1).status == Status.SUCCEEDED
 
 
 @pytest.mark.parametrize("value", [object(), {1}, float("nan"), "a\0b", "\ud800"])
-def test_case_087_a_value_that_cannot_be_stored(value):
+def test_unstorable_result_is_dropped_and_job_succeeds(value):
     calls = []
-    make(max_attempts=3)
-    job = work(lambda: calls.append(1) or value)
+    create_job(max_attempts=3)
+    job = run_next_job(lambda: calls.append(1) or value)
     assert (job.status, job.result) == (Status.SUCCEEDED, None)
     assert calls == [1]
 
 
-def test_case_087_a_value_as_long_as_allowed(settings):
+def test_max_result_bytes_boundary(settings):
     settings.LEASEQUEUE = {"MAX_RESULT_BYTES": 4_000_000}
-    make()
-    assert work(lambda: "x" * 3_999_998).result == "x" * 3_999_998
-    make()
-    assert work(lambda: "x" * 3_999_999).result is None
+    create_job()
+    assert run_next_job(lambda: "x" * 3_999_998).result == "x" * 3_999_998
+    create_job()
+    assert run_next_job(lambda: "x" * 3_999_999).result is None
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3])
-def test_case_141_failures_end_at_the_limit(limit):
+def test_failures_stop_at_max_attempts(limit):
     calls = []
 
     def task():
         calls.append(1)
         fail()
 
-    make(max_attempts=limit)
-    statuses = [work(task).status for _ in range(limit)]
+    create_job(max_attempts=limit)
+    statuses = [run_next_job(task).status for _ in range(limit)]
     assert statuses == [Status.PENDING] * (limit - 1) + [Status.FAILED]
     assert len(calls) == limit
     assert claim() == []
 
 
 @pytest.mark.parametrize("limit", [0, 1, 3])
-def test_case_141_deaths_end_at_the_limit(limit):
-    make(max_attempts=5)
+def test_worker_deaths_stop_at_max_recoveries(limit):
+    create_job(max_attempts=5)
     calls = []
-    # In the first it may have run beside others, so that it only runs solo from then on.
+    # The first loss isn't counted, since another job in the same process may have
+    # caused it. After that, the job runs in a process of its own.
     losses = limit + 2 if limit else 1
     for _ in range(losses):
         job = claim()
         with registered(lambda: None, max_recoveries=limit):
-            runner.run(job, context_of(job))  # its outcome dies with the worker
+            runner.run(job, context_of(job))  # the outcome is never stored
         calls.append(job.recoveries)
         lose_worker()
     assert calls == list(range(losses))
-    job = work(fail, max_recoveries=limit)
+    job = run_next_job(fail, max_recoveries=limit)
     assert (job.status, job.attempts) == (Status.FAILED, 0)
     assert job.errors[-1]["exception_class"].endswith("WorkersLost")
     lost = "1 worker was lost" if losses == 1 else f"{losses} workers were lost"
     assert lost in job.errors[-1]["message"]
 
 
-def test_case_145_postponing_uses_up_no_attempt():
-    make(max_attempts=3)
+def test_snooze_does_not_use_attempt():
+    create_job(max_attempts=3)
     for _ in range(10):
-        job = work(raising(Snooze(60)))
+        job = run_next_job(task_raising(Snooze(60)))
         assert (job.status, job.attempts) == (Status.PENDING, 0)
         assert job.errors == []
-    assert (work(fail).attempts, work(raising(Snooze(1))).attempts) == (1, 1)
-    job = work(lambda: "done")
+    assert (
+        run_next_job(fail).attempts,
+        run_next_job(task_raising(Snooze(1))).attempts,
+    ) == (1, 1)
+    job = run_next_job(lambda: "done")
     assert (job.status, job.attempts, job.max_attempts) == (Status.SUCCEEDED, 2, 3)
 
 
-def test_retry_waits_as_long_as_it_said():
-    make(max_attempts=2)
-    job = work(raising(Retry(timedelta(hours=1), reason="busy")))
+def test_retry_exception_sets_delay():
+    create_job(max_attempts=2)
+    job = run_next_job(task_raising(Retry(timedelta(hours=1), reason="busy")))
     assert timedelta(minutes=59) < job.run_at - job.last_attempted_at
     assert job.errors[0]["message"] == "busy"
 
 
-def test_discard_is_final():
-    make(max_attempts=9)
-    assert work(raising(Discard("no such order"))).status == Status.FAILED
+def test_discard_fails_job_without_retry():
+    create_job(max_attempts=9)
+    assert run_next_job(task_raising(Discard("no such order"))).status == Status.FAILED
 
 
-def test_errors_are_json_and_tell_the_database_s_time():
-    make()
-    job = work(fail)
+def test_errors_are_json_with_database_timestamp():
+    create_job()
+    job = run_next_job(fail)
     (error,) = json.loads(json.dumps(job.errors))
     assert error["at"].endswith("+00:00")
     assert error["at"][:10] in {

@@ -1,4 +1,4 @@
-"""The times of runs in their rows, and the counts of runs."""
+"""Tests for the run timings stored on jobs and for the aggregated run counts."""
 
 from datetime import UTC, datetime, timedelta
 from unittest import mock
@@ -22,21 +22,21 @@ from tests.support.job_rows import claim
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def report(task="t", seconds=0.1):
+def send_report(task="t", seconds=0.1):
     stats = run_counts.RunStats()
     stats.add("succeeded", 2, seconds)
     run_counts.Report("default", {("q", task): stats}).send()
 
 
-def counted():
+def outcome_counts():
     return {
-        task: dict(one.outcomes)
-        for (_, task), one in run_counts.totals("default").items()
+        task: dict(stats.outcomes)
+        for (_, task), stats in run_counts.totals("default").items()
     }
 
 
 @pytest.mark.parametrize("outcome", [Succeeded(), Failed({}), Cancelled()])
-def test_each_row_gets_the_times_of_its_own_run(outcome):
+def test_settle_stores_each_jobs_own_run_times(outcome):
     Job.objects.dispatch_many([tasks.add.spec(1, 2)] * 3)
     *jobs, unstarted = claim()
     times = [(0, 0.05), (3.5, 7200.25)]
@@ -51,7 +51,7 @@ def test_each_row_gets_the_times_of_its_own_run(outcome):
     assert Job.objects.get(pk=unstarted.id).run_seconds is None
 
 
-def test_the_time_of_an_earlier_run_is_not_shown():
+def test_run_time_ignores_timing_of_earlier_run():
     now, second = db.database_now("default"), timedelta(seconds=1)
     job = Job(
         run_started_at=now - second,
@@ -63,7 +63,7 @@ def test_the_time_of_an_earlier_run_is_not_shown():
 
 
 @pytest.mark.parametrize(("unblocked", "left_out"), [(None, 0), (-60, 0), (60, 60)])
-def test_the_wait_counts_from_when_the_job_was_due_and_unblocked(unblocked, left_out):
+def test_wait_time_starts_when_job_is_due_and_unblocked(unblocked, left_out):
     due = db.database_now("default") - timedelta(hours=1)
     tasks.add.using(run_at=due).dispatch(1, 2)
     Job.objects.update(unblocked_at=unblocked and due + timedelta(seconds=unblocked))
@@ -82,7 +82,7 @@ def test_the_wait_counts_from_when_the_job_was_due_and_unblocked(unblocked, left
         (float("-inf"), None),
     ],
 )
-def test_the_wait_of_a_job_whose_run_at_was_written_by_raw_sql(due, waited):
+def test_wait_time_with_run_at_written_by_raw_sql(due, waited):
     tasks.add.dispatch(1, 2)
     [job] = claim()
     job.due_at, job.claimed_at = due, datetime(2020, 1, 1, 0, 1, tzinfo=UTC)
@@ -90,7 +90,7 @@ def test_the_wait_of_a_job_whose_run_at_was_written_by_raw_sql(due, waited):
     assert job.waited == waited
 
 
-def test_a_worker_counts_also_runs_that_leave_no_row(settings):
+def test_runs_are_counted_even_if_job_row_is_deleted(settings):
     settings.LEASEQUEUE = {"RETENTION": 0, "BACKOFF": lambda *_: 3600}
     tasks.record_effect_atomically.dispatch("x")
     tasks.fail.using(max_attempts=2).dispatch()
@@ -100,26 +100,26 @@ def test_a_worker_counts_also_runs_that_leave_no_row(settings):
         "tests.tasks.record_effect_atomically": {"succeeded": 1},
         "tests.tasks.fail": {"retried": 1},
     }
-    eventually(lambda: counted() == expected)
+    eventually(lambda: outcome_counts() == expected)
     call_command("prunejobs", verbosity=0)
-    assert counted() == expected
+    assert outcome_counts() == expected
     assert not RunCount.objects.filter(kind="report").exists()
 
 
 @pytest.mark.parametrize("summed", [False, True])
 @pytest.mark.parametrize("arrives", [False, True])
 @pytest.mark.parametrize("send", ["bulk_create", "update"])
-def test_a_report_that_failed_is_counted_once(send, arrives, summed):
-    """Also if only the answer was lost, and another worker sums reports before the next try."""
+def test_retried_report_is_counted_once(send, arrives, summed):
+    """This holds if the write succeeded despite the error, and was summed before the retry."""
     tasks.add.dispatch(1, 2)
     [job] = claim()
     job.seconds, counter = 1, RunCounter("default")
     counter.count([Run(job, None, None)])
-    real = getattr(QuerySet, send)
+    original = getattr(QuerySet, send)
 
     def fail(*args, **kwargs):
         if arrives:
-            real(*args, **kwargs)
+            original(*args, **kwargs)
         raise OperationalError
 
     with mock.patch.object(QuerySet, send, fail), pytest.raises(OperationalError):
@@ -127,71 +127,75 @@ def test_a_report_that_failed_is_counted_once(send, arrives, summed):
     if summed:
         run_counts.sum_reports("default")
     counter.report()
-    assert counted() == {run_counts.OTHER: {"lost": 1}}
+    assert outcome_counts() == {run_counts.OTHER: {"lost": 1}}
 
 
-def test_the_draft_of_a_killed_worker_is_not_counted_and_goes_after_a_day():
+def test_draft_report_of_killed_worker_is_ignored_and_expires():
     for hours in (25, 23):
-        report("killed")
+        send_report("killed")
         new = RunCount.objects.filter(kind="report")
         new.update(kind="draft", start=db.DatabaseNow(-hours * 3600))
-    report()
+    send_report()
     run_counts.sum_reports("default")
-    assert counted() == {"t": {"succeeded": 1}}
+    assert outcome_counts() == {"t": {"succeeded": 1}}
     assert run_counts.task_times("default")[1].keys() == {"t"}
     assert RunCount.objects.filter(kind="draft").count() == 1
 
 
-def test_old_runs_leave_the_windows_and_stay_in_the_totals():
+def test_old_runs_leave_time_windows_but_stay_in_totals():
     for hours in (30, 3, 0):
-        report()
+        send_report()
         new = RunCount.objects.filter(start__gt=db.DatabaseNow(-3600))
         new.update(start=db.DatabaseNow(-hours * 3600))
     before = run_counts.totals("default"), run_counts.task_times("default")
     run_counts.sum_reports("default")
     assert (run_counts.totals("default"), run_counts.task_times("default")) == before
     assert [window["t"].run.count for window in before[1]] == [1, 2]
-    assert counted() == {"t": {"succeeded": 3}}
+    assert outcome_counts() == {"t": {"succeeded": 3}}
     assert RunCount.objects.count() == 4
 
 
-def test_labels_are_bounded(monkeypatch):
+def test_number_of_metric_labels_is_limited(monkeypatch):
     monkeypatch.setattr(run_counts, "MOST_PAIRS", 1)
     for task in "abca":
-        report(task)
-        assert counted().keys() <= {"a", run_counts.OTHER}
+        send_report(task)
+        assert outcome_counts().keys() <= {"a", run_counts.OTHER}
         run_counts.sum_reports("default")
-    assert counted() == {"a": {"succeeded": 2}, run_counts.OTHER: {"succeeded": 2}}
+    assert outcome_counts() == {
+        "a": {"succeeded": 2},
+        run_counts.OTHER: {"succeeded": 2},
+    }
 
 
-def test_a_run_counts_once_while_two_workers_sum_reports():
-    report()
+def test_concurrent_sum_reports_counts_run_once():
+    send_report()
     run_counts.sum_reports("default")
-    report()
+    send_report()
     with caller() as first, caller() as second:
-        # The first has added the report to the total, and has not deleted it yet.
+        # The first worker pauses after adding the report to the total, but before
+        # deleting the report.
         with paused(run_counts, "_add_to_periods") as pause:
             sums = [first.start(run_counts.sum_reports, "default")]
             pause.wait()
-            assert counted() == {"t": {"succeeded": 2}}
+            assert outcome_counts() == {"t": {"succeeded": 2}}
             sums.append(second.start(run_counts.sum_reports, "default"))
             if connection.vendor == "sqlite":
                 second.wait_until_sent("BEGIN")
             else:
                 second.wait_until_blocked()
-        for one in sums:
-            one.result(DEADLINE)
-    assert counted() == {"t": {"succeeded": 2}}
+        for future in sums:
+            future.result(DEADLINE)
+    assert outcome_counts() == {"t": {"succeeded": 2}}
     assert run_counts.task_times("default")[0]["t"].run.count == 2
 
 
-def test_a_large_sum_of_waits_is_the_same_in_any_order():
+def test_large_sum_of_wait_times_is_order_independent():
     def total(waits):
         summed = run_counts.RunStats()
         for wait in waits:
-            one = run_counts.RunStats()
-            one.add("succeeded", wait, 0)
-            summed.merge(one.as_stored())
+            stats = run_counts.RunStats()
+            stats.add("succeeded", wait, 0)
+            summed.merge(stats.as_stored())
         return summed.wait.sum
 
     waits = [1e12, *[0.1] * 10]

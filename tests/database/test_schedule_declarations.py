@@ -1,4 +1,4 @@
-"""schedules.declare: schedules of the code come into the table; old code and new side by side."""
+"""Tests for syncing the schedules declared in code to the database, also during rolling deploys."""
 
 import io
 from datetime import UTC, datetime, timedelta
@@ -25,37 +25,37 @@ RULE = every(minutes=10, args=[1, 2])
 
 
 @pytest.fixture
-def code(monkeypatch):
-    """Lets the code be another one: `code(name=rule, ...)`."""
+def set_declared(monkeypatch):
+    """Return a function `(name=rule, ...)` that sets the schedules declared in code."""
 
     def become(**rules):
         task = registry.get(TASK)
-        found = {name: (task, rule.called(name)) for name, rule in rules.items()}
-        monkeypatch.setattr(registry, "declared", lambda: found)
+        declared = {name: (task, rule.called(name)) for name, rule in rules.items()}
+        monkeypatch.setattr(registry, "declared", lambda: declared)
 
     become()
     return become
 
 
-def said(**options):
-    """Declare what the code has; return what that changed, without what it did not."""
+def declare_changes(**options):
+    """Declare the schedules and return the changed names, keyed by type of change."""
     done = declare("default", **options)
-    return {word: names for word, names in done._asdict().items() if names}
+    return {change: names for change, names in done._asdict().items() if names}
 
 
-def no_worker_is_left():
-    """As if no worker had declared anything for a while."""
+def expire_declarations():
+    """Backdate `seen_at`, as if no worker had declared any schedule for ten minutes."""
     Schedule.objects.update(seen_at=DatabaseNow(-LONG))
 
 
-def get(name="s"):
+def get_schedule(name="s"):
     return Schedule.objects.get(name=name)
 
 
-def test_what_the_code_declares_is_stored_once(code):
-    code(s=cron("0 3 1 1 *", tz="Europe/Paris", args=[1, 2], limit=3), t=RULE)
-    assert said() == {"added": ["s", "t"]}
-    stored = get()
+def test_declared_schedules_are_stored_once(set_declared):
+    set_declared(s=cron("0 3 1 1 *", tz="Europe/Paris", args=[1, 2], limit=3), t=RULE)
+    assert declare_changes() == {"added": ["s", "t"]}
+    stored = get_schedule()
     assert (stored.task, stored.expression, stored.tz) == (
         TASK,
         "0 3 1 1 *",
@@ -63,144 +63,153 @@ def test_what_the_code_declares_is_stored_once(code):
     )
     assert (stored.origin, stored.limit, stored.args) == ("code", 3, [1, 2])
     with statements() as sent:
-        assert said() == {}
+        assert declare_changes() == {}
     assert len(sent) == 2
     assert tick(stored) is None
-    assert get("s").next_tick > get("s").created_at
+    assert get_schedule("s").next_tick > get_schedule("s").created_at
 
 
-def test_what_belongs_to_its_running_stays(code):
-    code(s=RULE)
-    said()
+def test_changed_definition_keeps_runtime_state(set_declared):
+    set_declared(s=RULE)
+    declare_changes()
     Schedule.objects.update(last_tick=F("created_at"), fired=7)
     Schedule.objects.filter(name="s").pause(by="ann")
-    before = get()
+    before = get_schedule()
     forever = datetime.max.replace(tzinfo=UTC)
-    code(s=every(minutes=20, args=[3, 4], ends=forever))
-    assert said() == {"changed": ["s"]}
-    after = get()
+    set_declared(s=every(minutes=20, args=[3, 4], ends=forever))
+    assert declare_changes() == {"changed": ["s"]}
+    after = get_schedule()
     assert (after.expression, after.args) == ("1200", [3, 4])
     assert (after.fired, after.last_tick) == (7, before.last_tick)
     assert (after.paused_by, after.created_at) == ("ann", before.created_at)
     assert after.since > before.since
-    assert tick(after) is None and get().next_tick is None  # still paused
-    # What does not move the ticks does not make it forget those that were missed.
-    code(s=every(minutes=20, args=[5, 6], ends=forever))
-    assert said() == {"changed": ["s"]}
-    assert get().since == after.since
+    assert (
+        tick(after) is None and get_schedule().next_tick is None
+    )  # It is still paused.
+    # A change that doesn't affect the timing keeps `since`, so missed ticks aren't forgotten.
+    set_declared(s=every(minutes=20, args=[5, 6], ends=forever))
+    assert declare_changes() == {"changed": ["s"]}
+    assert get_schedule().since == after.since
 
 
-def test_old_code_does_not_take_back_what_new_code_has_changed(code):
+def test_old_code_does_not_revert_changes_of_new_code(set_declared):
     old, new = RULE, every(minutes=20, args=[1, 2])
-    code(s=old)
-    said()
-    code(s=new, only_new=RULE)
-    assert said() == {"added": ["only_new"], "changed": ["s"]}
-    # A child of the old deployment starts anew, any number of times.
-    code(s=old, only_old=RULE)
-    assert said() == {"added": ["only_old"]}
-    assert said() == {} and get().expression == "1200"
-    code(s=new, only_new=RULE)
-    assert said() == {}
+    set_declared(s=old)
+    declare_changes()
+    set_declared(s=new, only_new=RULE)
+    assert declare_changes() == {"added": ["only_new"], "changed": ["s"]}
+    # A child process of the old deployment may restart any number of times.
+    set_declared(s=old, only_old=RULE)
+    assert declare_changes() == {"added": ["only_old"]}
+    assert declare_changes() == {} and get_schedule().expression == "1200"
+    set_declared(s=new, only_new=RULE)
+    assert declare_changes() == {}
     assert all(Schedule.objects.values_list("enabled", flat=True))
-    # The last worker of the old code has gone.
+    # Simulate that the last worker with the old code has stopped.
     Schedule.objects.filter(name="only_old").update(seen_at=DatabaseNow(-LONG))
-    assert said() == {"disabled": ["only_old"]}
-    assert get("only_old").next_tick is None
+    assert declare_changes() == {"disabled": ["only_old"]}
+    assert get_schedule("only_old").next_tick is None
 
 
-def test_a_rollback_counts_once_no_worker_has_the_newer_code(code):
+def test_rollback_applies_once_no_worker_has_the_newer_code(set_declared):
     old, new = RULE, every(minutes=20, args=[1, 2])
-    code(s=old)
-    said()
-    code(s=new)
-    said()
-    code(s=old)
-    assert said() == {}
-    no_worker_is_left()
-    assert said() == {"changed": ["s"]}
-    assert get().expression == "600"
-    # And forward again.
-    code(s=new)
-    assert said() == {}
-    no_worker_is_left()
-    assert said() == {"changed": ["s"]}
+    set_declared(s=old)
+    declare_changes()
+    set_declared(s=new)
+    declare_changes()
+    set_declared(s=old)
+    assert declare_changes() == {}
+    expire_declarations()
+    assert declare_changes() == {"changed": ["s"]}
+    assert get_schedule().expression == "600"
+    # The same applies when the new code is deployed again.
+    set_declared(s=new)
+    assert declare_changes() == {}
+    expire_declarations()
+    assert declare_changes() == {"changed": ["s"]}
 
 
-def test_one_that_left_the_code_is_disabled_and_comes_back(code):
-    code(s=RULE)
-    said()
-    no_worker_is_left()
-    code()
-    assert said(lasting=False) == {}  # this worker has just started
-    assert said() == {"disabled": ["s"]}
-    assert (get().state, get().next_tick) == ("disabled", None)
-    assert tick(get()) is None
-    code(s=RULE)
-    assert said() == {"enabled": ["s"]}
-    assert get().state == "active" and get().since > get().created_at
+def test_removed_schedule_is_disabled_and_can_be_reenabled(set_declared):
+    set_declared(s=RULE)
+    declare_changes()
+    expire_declarations()
+    set_declared()
+    assert declare_changes(lasting=False) == {}  # This worker has only just started.
+    assert declare_changes() == {"disabled": ["s"]}
+    assert (get_schedule().state, get_schedule().next_tick) == ("disabled", None)
+    assert tick(get_schedule()) is None
+    set_declared(s=RULE)
+    assert declare_changes() == {"enabled": ["s"]}
+    assert (
+        get_schedule().state == "active"
+        and get_schedule().since > get_schedule().created_at
+    )
 
 
-def test_another_projects_schedule_is_not_disabled(code):
-    """Its workers may just not run; ours don't look where its tasks are."""
-    code(s=RULE, t=RULE, u=RULE)
-    said()
-    assert get().module == "tests.tasks"
+def test_schedule_of_another_project_is_not_disabled(set_declared):
+    """Its workers may merely be stopped, and this project doesn't import its task modules."""
+    set_declared(s=RULE, t=RULE, u=RULE)
+    declare_changes()
+    assert get_schedule().module == "tests.tasks"
     Schedule.objects.filter(name="t").update(module="elsewhere.tasks")
     Schedule.objects.filter(name="u").update(module="tests.tasks.gone")
-    no_worker_is_left()
-    code()
-    assert sorted(said()["disabled"]) == ["s", "u"]
-    assert get("t").state == "active"
-    # And a task that has moved takes its schedules along.
-    code(t=RULE)
-    assert said() == {}
-    assert get("t").module == "tests.tasks"
+    expire_declarations()
+    set_declared()
+    assert sorted(declare_changes()["disabled"]) == ["s", "u"]
+    assert get_schedule("t").state == "active"
+    # When a task moves to another module, its schedules record the new module.
+    set_declared(t=RULE)
+    assert declare_changes() == {}
+    assert get_schedule("t").module == "tests.tasks"
 
 
-def test_workers_say_what_they_declare_now_and_then(code):
-    code(s=RULE, t=RULE)
-    said()
+def test_declare_refreshes_only_stale_seen_at(set_declared):
+    set_declared(s=RULE, t=RULE)
+    declare_changes()
     Schedule.objects.filter(name="s").update(seen_at=DatabaseNow(-60))
-    before, untouched = get().seen_at, get("t").seen_at
-    said()
-    assert get().seen_at > before and get("t").seen_at == untouched
+    before, untouched = get_schedule().seen_at, get_schedule("t").seen_at
+    declare_changes()
+    assert get_schedule().seen_at > before and get_schedule("t").seen_at == untouched
 
 
-def test_rows_that_no_worker_has_stored_keep_nothing_up(code):
-    """As those of a fixture, without the time of a declaration."""
-    code(s=RULE, gone=RULE, changed=RULE)
-    said()
+def test_rows_without_seen_at_do_not_delay_changes(set_declared):
+    """Rows loaded from a fixture, for example, have no `seen_at`."""
+    set_declared(s=RULE, gone=RULE, changed=RULE)
+    declare_changes()
     Schedule.objects.update(seen_at=None)
-    code(s=RULE, changed=every(minutes=20, args=[1, 2]), new=RULE)
-    assert said() == {"added": ["new"], "changed": ["changed"], "disabled": ["gone"]}
-    assert get().seen_at
+    set_declared(s=RULE, changed=every(minutes=20, args=[1, 2]), new=RULE)
+    assert declare_changes() == {
+        "added": ["new"],
+        "changed": ["changed"],
+        "disabled": ["gone"],
+    }
+    assert get_schedule().seen_at
 
 
-def test_the_admins_schedule_of_that_name_stays(code):
+def test_admin_schedule_with_the_same_name_is_kept(set_declared):
     a_schedule(RULE, name="s")
-    code(s=cron("0 0 * * *", args=[1, 2]))
-    assert said() == {"clashing": ["s"]}
-    assert get().expression == "600"
-    no_worker_is_left()
-    code()
-    assert said() == {}
+    set_declared(s=cron("0 0 * * *", args=[1, 2]))
+    assert declare_changes() == {"clashing": ["s"]}
+    assert get_schedule().expression == "600"
+    expire_declarations()
+    set_declared()
+    assert declare_changes() == {}
 
 
-def test_deployments_that_start_at_once(code):
-    """Each schedule comes once, and a change is made by one of them."""
-    code(**{f"s{number}": RULE for number in range(5)})
+def test_concurrent_declarations(set_declared):
+    """Each schedule is inserted once, and each change is applied by exactly one caller."""
+    set_declared(**{f"s{number}": RULE for number in range(5)})
     together(6, lambda _: declare("default"))
     assert Schedule.objects.count() == 5
-    code(**{f"s{number}": every(hours=2, args=[1, 2]) for number in range(5)})
+    set_declared(**{f"s{number}": every(hours=2, args=[1, 2]) for number in range(5)})
     changed = together(6, lambda _: declare("default").changed)
     assert sorted(name for names in changed for name in names) == [
         f"s{number}" for number in range(5)
     ]
 
 
-def test_the_command(code, capsys):
-    code(s=RULE)
+def test_syncschedules_command(set_declared, capsys):
+    set_declared(s=RULE)
     call_command("syncschedules")
     assert capsys.readouterr().out == "Added: s.\n"
     with mock.patch.object(registry, "autodiscover"):
@@ -211,14 +220,14 @@ def test_the_command(code, capsys):
         call_command("syncschedules")
 
 
-def test_the_command_escapes_a_name_that_stdout_cannot_encode(code):
-    code(почта=RULE)
+def test_the_command_escapes_a_name_that_stdout_cannot_encode(set_declared):
+    set_declared(почта=RULE)
     out = io.TextIOWrapper(io.BytesIO(), "cp1252")
     call_command("syncschedules", stdout=out)
     assert out.buffer.getvalue().startswith(rb"Added: \u043f")
 
 
-def test_lines(code):
+def test_schedule_listing(set_declared):
     schedule = a_schedule(name="a", ago=STEP + HALF)
     [job] = tick(schedule).jobs
     a_schedule(RULE, name="b", expression="x", problem="bad")

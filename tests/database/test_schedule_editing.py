@@ -1,4 +1,4 @@
-"""Schedules that code makes at run time: put(), remove(), run_now() and their async twins."""
+"""Tests for managing schedules at run time: put(), remove(), run_now() and their async versions."""
 
 import contextlib
 from datetime import UTC, datetime
@@ -19,9 +19,9 @@ from tests.tasks import add
 
 
 def test_put_stores_the_first_tick():
-    made = put(when=cron("0 7 * * 1", tz="Asia/Tokyo", priority=3), queue="mail")
+    schedule = put(when=cron("0 7 * * 1", tz="Asia/Tokyo", priority=3), queue="mail")
     stored = Schedule.objects.get()
-    assert (stored, stored.next_tick) == (made, made.next_tick)
+    assert (stored, stored.next_tick) == (schedule, schedule.next_tick)
     assert (stored.next_tick.weekday(), stored.next_tick.hour) == (6, 22)
     assert (stored.origin, stored.options) == (
         "runtime",
@@ -29,7 +29,7 @@ def test_put_stores_the_first_tick():
     )
 
 
-def test_its_jobs_run_until_it_is_removed():
+def test_schedule_creates_jobs_until_removed():
     put()
     run_jobs(schedules=True, through=2 * STEP + HALF)
     assert Schedule.objects.remove("s", "unknown") == 1
@@ -37,7 +37,7 @@ def test_its_jobs_run_until_it_is_removed():
     assert [job.result for job in Job.objects.filter(schedule="s")] == [3, 3]
 
 
-def test_the_same_again_writes_nothing():
+def test_put_with_unchanged_definition_writes_nothing():
     forever = datetime.max.replace(tzinfo=UTC)
     put(ends=forever)
     with statements() as sent:
@@ -47,7 +47,7 @@ def test_the_same_again_writes_nothing():
     assert Schedule.objects.get().args[0] is True
 
 
-def test_other_arguments_keep_a_due_tick_and_other_times_drop_it():
+def test_new_arguments_keep_due_tick_but_new_timing_drops_it():
     kept, dropped = (
         a_schedule(name=name, ago=STEP + HALF, problem="x") for name in "ab"
     )
@@ -59,7 +59,7 @@ def test_other_arguments_keep_a_due_tick_and_other_times_drop_it():
 
 
 @pytest.mark.parametrize("stopped", [{"paused_at": DatabaseNow()}, {"enabled": False}])
-def test_a_change_does_not_restart_what_was_stopped(stopped):
+def test_put_does_not_restart_paused_or_disabled_schedule(stopped):
     a_schedule(fired=7, **stopped)
     put(when=every(hours=2))
     stored = Schedule.objects.get()
@@ -77,17 +77,17 @@ def test_a_rollback_undoes_put_and_remove():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_put_that_ends_at_any_statement_leaves_nothing():
-    for passed in range(20):
-        with ending_after(passed), contextlib.suppress(DatabaseError):
+def test_put_interrupted_at_any_statement_stores_nothing():
+    for allowed_statements in range(20):
+        with ending_after(allowed_statements), contextlib.suppress(DatabaseError):
             put()
             break
         assert not Schedule.objects.exists()
-    assert passed > 3 and Schedule.objects.get().state == "active"
+    assert allowed_statements > 3 and Schedule.objects.get().state == "active"
 
 
 @pytest.mark.parametrize(
-    "given, error, text",
+    "arguments, error, text",
     [
         ({"name": ""}, ValueError, "name of a schedule"),
         ({"name": "x" * 256}, ValueError, "255"),
@@ -102,13 +102,13 @@ def test_a_put_that_ends_at_any_statement_leaves_nothing():
         ({"delay": 5}, TypeError, "no option 'delay'"),
     ],
 )
-def test_bad_values_are_refused_before_any_statement(given, error, text):
+def test_invalid_values_are_rejected_before_any_query(arguments, error, text):
     with statements() as sent, pytest.raises(error, match=text):
-        put(**given)
+        put(**arguments)
     assert sent == []
 
 
-def test_a_name_is_refused_for_as_long_as_code_declares_it():
+def test_name_is_rejected_while_declared_in_code():
     def refused():
         return pytest.raises(ValueError, match="The schedule 's' is declared in code")
 
@@ -117,7 +117,7 @@ def test_a_name_is_refused_for_as_long_as_code_declares_it():
         with refused():
             put()
         declare("default")
-    # Only the code of another process has it now.
+    # From here on, the schedule exists only as a row, as if another process declared it.
     with refused():
         put()
     with refused():
@@ -127,41 +127,41 @@ def test_a_name_is_refused_for_as_long_as_code_declares_it():
     assert put().state == Schedule.objects.get(name="mine").state == "active"
 
 
-def test_a_deployment_leaves_them_alone():
+def test_declare_leaves_runtime_schedules_unchanged():
     put(), put("t")
-    mine = Schedule.objects.filter(origin="runtime")
-    before = list(mine.values())
+    queryset = Schedule.objects.filter(origin="runtime")
+    before = list(queryset.values())
     with temporary_task(lambda: None, name="s", schedule=every(hours=2)):
         assert declare("default").clashing == ["s"]
-    assert list(mine.values()) == before
+    assert list(queryset.values()) == before
 
 
-def test_remove_never_means_all_by_mistake():
+def test_remove_without_names_raises_type_error():
     with pytest.raises(TypeError, match="Specify which"):
         Schedule.objects.remove(*[])
 
 
-def test_run_now_takes_other_arguments():
+def test_run_now_accepts_argument_overrides():
     put(args=[1], kwargs={"b": 2}, overlap="allow")
-    mine = Schedule.objects.filter(name="s")
+    queryset = Schedule.objects.filter(name="s")
     (
-        mine.run_now(args=[5]),
-        mine.run_now(args=[], kwargs={"a": 6, "b": 7}),
-        mine.run_now(),
+        queryset.run_now(args=[5]),
+        queryset.run_now(args=[], kwargs={"a": 6, "b": 7}),
+        queryset.run_now(),
     )
     with pytest.raises(TypeError, match="don't fit"):
-        mine.run_now(args=[1, 2])
+        queryset.run_now(args=[1, 2])
     assert [ran.job.result for ran in run_jobs()] == [7, 13, 3]
 
 
 @pytest.mark.django_db(databases=["other"])
-def test_async_twins_on_another_database():
+def test_async_methods_on_another_database():
     async def use():
         rows = Schedule.objects.using("other")
-        made = await rows.aput("s", add, every(hours=1), [1, 2])
-        mine = rows.filter(pk=made.pk)
-        assert await mine.apause(by="ann") == await mine.aresume() == 1
-        [(job, _)] = await mine.arun_now(args=[3, 4])
+        schedule = await rows.aput("s", add, every(hours=1), [1, 2])
+        queryset = rows.filter(pk=schedule.pk)
+        assert await queryset.apause(by="ann") == await queryset.aresume() == 1
+        [(job, _)] = await queryset.arun_now(args=[3, 4])
         assert job.args == [3, 4] and job.created_at
         assert await rows.aremove("s") == 1
 

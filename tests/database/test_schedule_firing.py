@@ -1,4 +1,4 @@
-"""firing: a tick that has passed becomes a job, once, or it is told why not."""
+"""Tests that a due tick of a schedule creates exactly one job, or records why it didn't."""
 
 import contextlib
 from datetime import UTC, datetime, timedelta
@@ -33,17 +33,17 @@ from tests.support.scheduling import (
     ticks,
 )
 
-ONES = {"args": [1, 2]}
+ADD_ARGS = {"args": [1, 2]}
 
 
-def finish():
+def finish_pending_jobs():
     for job in Job.objects.pending():
         JobFactory._meta.model.objects.filter(pk=job.pk).update(
             status="succeeded", finished_at=DatabaseNow()
         )
 
 
-def read(schedule):
+def refetch(schedule):
     return Schedule.objects.get(pk=schedule.pk)
 
 
@@ -60,12 +60,12 @@ def test_a_tick_becomes_one_job():
     schedule = a_schedule(rule, ago=STEP + HALF)
     fired = tick(schedule)
     [job] = fired.jobs
-    found = row(job)
-    assert (found["schedule"], found["tick"]) == ("s", nth(schedule, 1))
-    assert (found["args"], found["kwargs"]) == ([1], {"b": 2})
-    assert (found["concurrency_key"], found["concurrency_limit"]) == ("k", 3)
-    assert (found["queue"], found["priority"], found["group"]) == ("q", 7, "g")
-    after = read(schedule)
+    stored = row(job)
+    assert (stored["schedule"], stored["tick"]) == ("s", nth(schedule, 1))
+    assert (stored["args"], stored["kwargs"]) == ([1], {"b": 2})
+    assert (stored["concurrency_key"], stored["concurrency_limit"]) == ("k", 3)
+    assert (stored["queue"], stored["priority"], stored["group"]) == ("q", 7, "g")
+    after = refetch(schedule)
     assert (after.last_tick, after.next_tick) == (
         nth(schedule, 1),
         nth(schedule, 2),
@@ -74,79 +74,81 @@ def test_a_tick_becomes_one_job():
     assert tick(schedule) is None and Job.objects.count() == 1
 
 
-def test_nothing_is_due_yet():
+def test_no_job_before_the_first_tick():
     schedule = a_schedule()
-    assert tick(schedule).jobs == []  # it was to be looked at, and is not due
-    assert read(schedule).next_tick == nth(schedule, 1)
+    assert tick(schedule).jobs == []  # The row is checked, but no tick is due.
+    assert refetch(schedule).next_tick == nth(schedule, 1)
     assert tick(schedule) is None and not Job.objects.exists()
 
 
 # --- Missed ticks
 
 
-def test_127_the_latest_of_three_hours_is_run():
+def test_only_latest_missed_tick_runs_by_default():
     schedule = a_schedule(ago=3 * LONG + HALF)
     assert len(tick(schedule).jobs) == 1
     assert ticks() == [nth(schedule, 180)]
-    assert read(schedule).next_tick == nth(schedule, 181)
+    assert refetch(schedule).next_tick == nth(schedule, 181)
 
 
-def test_127_all_are_run_up_to_the_cap():
-    rule = every(hours=1, missed="all", cap=5, overlap="allow", **ONES)
+def test_missed_all_runs_ticks_up_to_the_cap():
+    rule = every(hours=1, missed="all", cap=5, overlap="allow", **ADD_ARGS)
     schedule = a_schedule(rule, ago=3 * LONG + HALF)
     tick_all(schedule)
     assert ticks() == [nth(schedule, number) for number in range(176, 181)]
-    assert read(schedule).fired == 5
+    assert refetch(schedule).fired == 5
 
 
-def test_127_many_ticks_are_made_by_several_transactions(monkeypatch):
-    """One that takes too long would be ended, again and again."""
+def test_many_missed_ticks_are_split_across_transactions(monkeypatch):
+    """A single long transaction would time out on every retry."""
     monkeypatch.setattr(firing, "_LONG", 0)
-    rule = every(hours=1, missed="all", cap=4, limit=3, overlap="allow", **ONES)
+    rule = every(hours=1, missed="all", cap=4, limit=3, overlap="allow", **ADD_ARGS)
     schedule = a_schedule(rule, ago=3 * LONG + HALF)
     for number in (177, 178, 179):
         [job] = tick(schedule).jobs
         assert job.tick == nth(schedule, number)
-        assert read(schedule).last_tick >= job.tick
-    assert tick(schedule) is None and read(schedule).state == "ended"
+        assert refetch(schedule).last_tick >= job.tick
+    assert tick(schedule) is None and refetch(schedule).state == "ended"
 
 
-def test_127_none_is_run():
-    schedule = a_schedule(every(hours=1, missed="none", **ONES), ago=60 * STEP + HALF)
+def test_missed_none_skips_missed_ticks():
+    schedule = a_schedule(
+        every(hours=1, missed="none", **ADD_ARGS), ago=60 * STEP + HALF
+    )
     assert tick(schedule).jobs == []
-    after = read(schedule)
+    after = refetch(schedule)
     assert after.last_tick == nth(schedule, 60)
     assert "missed" in after.skipped_why and after.skipped_tick == after.last_tick
 
 
-def test_a_clock_that_was_put_back_repeats_nothing():
+def test_clock_set_back_does_not_repeat_ticks():
     schedule = a_schedule(ago=LONG + HALF)
     tick(schedule)
-    finish()
-    # The clock was an hour ahead when that was done.
-    ahead = read(schedule).last_tick + LONG
+    finish_pending_jobs()
+    # Simulate that the clock was far ahead when the last tick fired.
+    ahead = refetch(schedule).last_tick + LONG
     Schedule.objects.update(last_tick=ahead, next_tick=DatabaseNow())
     assert tick(schedule).jobs == []
-    after = read(schedule)
+    after = refetch(schedule)
     assert (after.last_tick, after.next_tick) == (ahead, ahead + STEP)
     assert Job.objects.count() == 1
 
 
-def test_after_a_clock_that_was_far_ahead_a_resumed_schedule_goes_on():
+def test_resume_recovers_from_last_tick_far_in_the_future():
     schedule = a_schedule(last_tick=database_now() + 1000 * LONG)
     assert tick(schedule).jobs == []
-    mine = Schedule.objects.filter(pk=schedule.pk)
-    mine.pause()
-    mine.resume()
+    queryset = Schedule.objects.filter(pk=schedule.pk)
+    queryset.pause()
+    queryset.resume()
     assert tick(schedule) is None
-    after = read(schedule)
+    after = refetch(schedule)
     assert after.next_tick - STEP < database_now() < after.next_tick
 
 
 # --- Overlap
 
 
-def test_132_a_tick_is_skipped_while_the_last_job_is_unfinished():
+def test_tick_is_skipped_while_previous_job_is_unfinished():
     schedule = a_schedule(ago=2 * STEP + HALF)
     Schedule.objects.update(since=nth(schedule, 0))
     [first] = tick(schedule).jobs
@@ -154,15 +156,15 @@ def test_132_a_tick_is_skipped_while_the_last_job_is_unfinished():
     Job.objects.update(tick=nth(schedule, 1))
     fired = tick(schedule)
     assert fired.jobs == [] and f"Job {first.pk} holds" in fired.skipped_why
-    after = read(schedule)
-    assert after.last_tick == nth(schedule, 2)  # it is dealt with
+    after = refetch(schedule)
+    assert after.last_tick == nth(schedule, 2)  # The skipped tick counts as handled.
     assert (after.skipped_tick, after.fired) == (nth(schedule, 2), 1)
-    finish()
+    finish_pending_jobs()
     Schedule.objects.update(last_tick=nth(schedule, 1), next_tick=nth(schedule, 2))
     assert len(tick(schedule).jobs) == 1
 
 
-def test_133_a_slow_consumer_finds_one_job():
+def test_unconsumed_ticks_leave_only_one_job():
     schedule = a_schedule(ago=10 * STEP + HALF)
     for number in range(1, 11):
         Schedule.objects.update(
@@ -173,7 +175,9 @@ def test_133_a_slow_consumer_finds_one_job():
 
 
 def test_overlap_may_be_allowed():
-    schedule = a_schedule(every(hours=1, overlap="allow", **ONES), ago=2 * STEP + HALF)
+    schedule = a_schedule(
+        every(hours=1, overlap="allow", **ADD_ARGS), ago=2 * STEP + HALF
+    )
     tick(schedule)
     JobFactory(dedup_id="schedule:s")
     Schedule.objects.update(last_tick=nth(schedule, 0), next_tick=DatabaseNow())
@@ -182,9 +186,9 @@ def test_overlap_may_be_allowed():
     assert Job.objects.count() == 3
 
 
-def test_132_an_id_of_its_own_decides_instead():
-    """Also one that a job of another task holds: the tick is skipped, nothing is raised."""
-    rule = every(hours=1, dedup=Dedup("mine", replace=True), **ONES)
+def test_custom_dedup_id_replaces_overlap_check():
+    """If a job of another task holds the id, the tick is skipped without an exception."""
+    rule = every(hours=1, dedup=Dedup("mine", replace=True), **ADD_ARGS)
     schedule = a_schedule(rule, ago=STEP + HALF)
     holder = JobFactory(dedup_id="mine", dedup_hold="finished", task="tests.tasks.fail")
     fired = tick(schedule)
@@ -196,14 +200,14 @@ def test_132_an_id_of_its_own_decides_instead():
     assert row(holder)["args"] == [1, 2]
 
 
-def test_a_tasks_own_id_is_kept():
+def test_dedup_id_of_the_task_is_kept():
     with temporary_task(lambda number: None, name="own", dedup="own:{}".format):
         schedule = a_schedule(every(hours=1, args=[7]), task="own", ago=STEP + HALF)
         [job] = tick(schedule).jobs
     assert row(job)["dedup_id"] == "own:7"
 
 
-# --- From, until, limit
+# --- The starts, ends and limit options
 
 
 def test_starts_ends_and_limit():
@@ -216,31 +220,31 @@ def test_starts_ends_and_limit():
         limit=3,
         missed="all",
         overlap="allow",
-        **ONES,
+        **ADD_ARGS,
     )
     schedule = a_schedule(rule, ago=LONG)
     tick_all(schedule)
     assert ticks() == [starts, starts + STEP, starts + 2 * STEP]
-    after = read(schedule)
+    after = refetch(schedule)
     assert (after.fired, after.next_tick, after.state) == (3, None, "ended")
     Schedule.objects.update(limit=None, ends_at=now - STEP, next_tick=DatabaseNow())
     tick(schedule)
-    assert read(schedule).next_tick is None and Job.objects.count() == 3
+    assert refetch(schedule).next_tick is None and Job.objects.count() == 3
 
 
 # --- Pause, resume, run now
 
 
-def test_what_passes_in_a_pause_is_not_missed():
+def test_ticks_during_a_pause_do_not_count_as_missed():
     schedule = a_schedule(ago=LONG)
-    mine = Schedule.objects.filter(name="s")
-    assert mine.pause(by="ann") == 1 and mine.pause(by="bob") == 0
-    paused = read(schedule)
+    queryset = Schedule.objects.filter(name="s")
+    assert queryset.pause(by="ann") == 1 and queryset.pause(by="bob") == 0
+    paused = refetch(schedule)
     assert (paused.state, paused.paused_by, paused.next_tick) == ("paused", "ann", None)
     assert tick(schedule) is None
-    assert mine.resume() == 1 and mine.resume() == 0
+    assert queryset.resume() == 1 and queryset.resume() == 0
     assert tick(schedule) is None
-    after = read(schedule)
+    after = refetch(schedule)
     assert after.state == "active" and after.next_tick > database_now()
     assert (
         after.next_tick - schedule.created_at.replace(microsecond=0)
@@ -250,7 +254,7 @@ def test_what_passes_in_a_pause_is_not_missed():
 def test_combined_querysets_are_paused_and_resumed():
     for name in ("a", "b", "c"):
         a_schedule(name=name)
-    # SQLite combines no rows that are ordered, as schedules are.
+    # SQLite doesn't allow ORDER BY in the parts of a UNION, and schedules have a default ordering.
     a, b, c = (
         Schedule.objects.filter(name=name).order_by() for name in ("a", "b", "c")
     )
@@ -258,24 +262,24 @@ def test_combined_querysets_are_paused_and_resumed():
     assert b.union(c).resume() == 1
 
 
-def test_a_pause_that_comes_between_look_and_tick():
+def test_pause_between_poll_and_tick_creates_no_job():
     schedule = a_schedule(ago=LONG)
     Schedule.objects.update(paused_at=DatabaseNow())
-    assert tick(schedule).jobs == [] and read(schedule).next_tick is None
+    assert tick(schedule).jobs == [] and refetch(schedule).next_tick is None
 
 
 def test_run_now():
-    schedule = a_schedule(every(hours=1, meta={"a": 1}, **ONES))
-    mine = Schedule.objects.filter(name="s")
-    mine.pause()
-    [(job, outcome)] = mine.run_now(by="ann")
+    schedule = a_schedule(every(hours=1, meta={"a": 1}, **ADD_ARGS))
+    queryset = Schedule.objects.filter(name="s")
+    queryset.pause()
+    [(job, outcome)] = queryset.run_now(by="ann")
     assert outcome == "added"
-    found = row(job)
-    assert (found["schedule"], found["tick"]) == ("s", None)
-    assert found["meta"] == {"a": 1, "run_by": "ann"}
-    [(again, outcome)] = mine.run_now()
+    stored = row(job)
+    assert (stored["schedule"], stored["tick"]) == ("s", None)
+    assert stored["meta"] == {"a": 1, "run_by": "ann"}
+    [(again, outcome)] = queryset.run_now()
     assert (again, outcome) == (job, "skipped")
-    assert read(schedule).last_job == job.pk and read(schedule).fired == 0
+    assert refetch(schedule).last_job == job.pk and refetch(schedule).fired == 0
 
 
 def test_run_now_is_all_or_nothing():
@@ -286,7 +290,7 @@ def test_run_now_is_all_or_nothing():
     assert not Job.objects.exists()
 
 
-def test_verbs_are_for_chosen_schedules():
+def test_pause_resume_and_run_now_are_queryset_only():
     for verb in ("pause", "resume", "run_now"):
         assert not hasattr(Schedule.objects, verb)
 
@@ -295,7 +299,7 @@ def test_verbs_are_for_chosen_schedules():
 
 
 @pytest.fixture
-def before():
+def connect_before_schedule():
     connected = []
 
     def connect(receiver):
@@ -307,47 +311,49 @@ def before():
         signals.before_schedule.disconnect(receiver)
 
 
-def test_139_arguments_of_each_tick(before):
+def test_receiver_can_change_arguments_of_a_tick(connect_before_schedule):
     def today(schedule, tick, **_):
         tick.args[1] = tick.at.minute
         assert transaction.get_connection().in_atomic_block
 
-    before(today)
+    connect_before_schedule(today)
     schedule = a_schedule(ago=STEP + HALF)
     [job] = tick(schedule).jobs
     assert row(job)["args"] == [1, nth(schedule, 1).minute]
-    assert read(schedule).args == [1, 2]
+    assert refetch(schedule).args == [1, 2]
 
 
-def test_a_tick_may_be_declined(before):
-    before(lambda schedule, tick, **_: tick.decline("a holiday"))
+def test_a_tick_may_be_declined(connect_before_schedule):
+    connect_before_schedule(lambda schedule, tick, **_: tick.decline("a holiday"))
     schedule = a_schedule(ago=STEP + HALF)
     assert tick(schedule).jobs == []
-    after = read(schedule)
+    after = refetch(schedule)
     assert (after.skipped_why, after.skipped_tick) == ("a holiday", nth(schedule, 1))
     assert (after.last_tick, after.fired) == (nth(schedule, 1), 0)
 
 
-def test_an_error_of_a_receiver_keeps_the_tick(before):
+def test_receiver_error_leaves_the_tick_due(connect_before_schedule):
     def broken(**_):
         raise RuntimeError("no")
 
-    before(broken)
+    connect_before_schedule(broken)
     schedule = a_schedule(ago=STEP + HALF)
     with pytest.raises(RuntimeError):
         tick(schedule)
-    assert read(schedule).last_tick is None and not Job.objects.exists()
+    assert refetch(schedule).last_tick is None and not Job.objects.exists()
 
 
-def test_a_tick_that_is_recorded_meanwhile_is_rolled_back(before):
-    # The row lock keeps other processes out, so the receiver writes in their place.
-    before(lambda tick, **_: Schedule.objects.update(last_tick=tick.at))
+def test_tick_recorded_concurrently_is_rolled_back(connect_before_schedule):
+    # The row lock keeps other processes out, so the receiver simulates the concurrent write.
+    connect_before_schedule(
+        lambda tick, **_: Schedule.objects.update(last_tick=tick.at)
+    )
     schedule = a_schedule(ago=STEP + HALF)
     assert tick(schedule) is None
-    assert read(schedule).fired == 0 and not Job.objects.exists()
+    assert refetch(schedule).fired == 0 and not Job.objects.exists()
 
 
-# --- What goes wrong
+# --- Errors
 
 
 @pytest.mark.parametrize(
@@ -366,14 +372,14 @@ def test_a_bad_row_changes_nothing(columns, error):
     schedule = a_schedule(ago=STEP + HALF, **columns)
     with pytest.raises(error):
         tick(schedule)
-    assert read(schedule).last_tick is None and not Job.objects.exists()
+    assert refetch(schedule).last_tick is None and not Job.objects.exists()
 
 
-def test_134_a_schedule_made_anew_does_not_repeat_a_job():
-    """Case 134: nor is the old one's state taken for its own."""
+def test_recreated_schedule_does_not_repeat_a_job():
+    """The new schedule doesn't inherit the state of the deleted one either."""
     schedule = a_schedule(ago=STEP + HALF)
     tick(schedule)
-    finish()
+    finish_pending_jobs()
     schedule.delete()
     assert tick(schedule) is None
     again = a_schedule(every(hours=1, args=[3, 4]), created_at=schedule.created_at)
@@ -386,7 +392,7 @@ def test_134_a_schedule_made_anew_does_not_repeat_a_job():
     assert row(job)["args"] == [3, 4]
 
 
-def test_134_new_settings_count_at_the_next_tick():
+def test_changed_options_apply_at_the_next_tick():
     schedule = a_schedule(ago=STEP + HALF)
     Schedule.objects.update(args=[8, 9], options={"queue": "other"})
     [job] = tick(schedule).jobs
@@ -394,24 +400,24 @@ def test_134_new_settings_count_at_the_next_tick():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_run_by_hand_sits_out_passing_trouble():
+def test_run_now_retries_after_transient_error():
     a_schedule(ago=STEP + HALF)
     with failing(deadlock, match="INSERT INTO", times=1) as refused:
         [(job, outcome)] = Schedule.objects.filter(name="s").run_now()
     assert refused and outcome == "added"
-    assert read(Schedule.objects.get()).last_job == job.pk
+    assert refetch(Schedule.objects.get()).last_job == job.pk
 
 
 @pytest.mark.django_db(transaction=True)
-def test_passing_trouble_is_sat_out():
+def test_tick_retries_after_transient_error():
     schedule = a_schedule(ago=STEP + HALF)
     with failing(deadlock, match="leasequeue_job", times=1):
         assert len(tick(schedule).jobs) == 1
-    assert Job.objects.count() == 1 and read(schedule).fired == 1
+    assert Job.objects.count() == 1 and refetch(schedule).fired == 1
 
 
-def test_137_delays_and_ticks_are_the_databases(monkeypatch):
-    """Case 137: the machine's own clock is not asked."""
+def test_ticks_use_the_database_clock(monkeypatch):
+    """A wrong clock on the worker's machine affects neither `tick` nor `run_at`."""
     schedule = a_schedule(ago=STEP + HALF)
     wrong = datetime(2000, 1, 1, tzinfo=UTC)
 
@@ -427,36 +433,36 @@ def test_137_delays_and_ticks_are_the_databases(monkeypatch):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_process_that_dies_between_any_two_statements_loses_nothing():
-    """Neither the tick is dealt with nor is there a job, or both; the next look makes it."""
+def test_crash_between_any_two_statements_loses_no_tick():
+    """The tick and its job are stored together or not at all, so the next poll can retry."""
     schedule = a_schedule(ago=STEP + HALF)
     before = Schedule.objects.values().get()
     with transaction.atomic(), statements() as sent:
         tick(schedule)
         transaction.set_rollback(True)
-    for passed in range(len(sent) - 1):
-        with ending_after(passed), contextlib.suppress(DatabaseError):
+    for allowed_statements in range(len(sent) - 1):
+        with ending_after(allowed_statements), contextlib.suppress(DatabaseError):
             tick(schedule)
         if Job.objects.exists():
             break
         assert Schedule.objects.values().get() == before
     else:
         tick(schedule)
-    assert passed >= 2
-    assert ticks() == [nth(schedule, 1)] == [read(schedule).last_tick]
+    assert allowed_statements >= 2
+    assert ticks() == [nth(schedule, 1)] == [refetch(schedule).last_tick]
     assert tick(schedule) is None
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
-def test_125_times_are_the_same_without_use_tz(settings, use_tz):
-    """Case 125: in whatever zone the project is."""
+def test_tick_times_do_not_depend_on_use_tz(settings, use_tz):
+    """Tick times are UTC regardless of the project's TIME_ZONE."""
     settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Kathmandu"
     rule = cron("0 * * * *", tz="Asia/Kolkata", args=[1, 2])
     schedule = a_schedule(rule, ago=2 * STEP)
     [job] = tick(schedule).jobs
-    found = row(job)["tick"]
-    assert (found.minute, found.utcoffset()) == (30, timedelta(0))
-    assert read(schedule).next_tick - found == STEP
+    stored = row(job)["tick"]
+    assert (stored.minute, stored.utcoffset()) == (30, timedelta(0))
+    assert refetch(schedule).next_tick - stored == STEP
 
 
 def test_state():
@@ -468,9 +474,9 @@ def test_state():
     assert schedule.state == "disabled"
 
 
-def test_what_passes_in_a_pause_is_not_missed_by_one_that_has_run():
+def test_paused_ticks_are_not_missed_by_schedule_that_fired_before():
     schedule = a_schedule(ago=LONG)
     Schedule.objects.update(last_tick=nth(schedule, 1))
-    mine = Schedule.objects.filter(pk=schedule.pk)
-    assert mine.pause(by="ann") == mine.resume() == 1
+    queryset = Schedule.objects.filter(pk=schedule.pk)
+    assert queryset.pause(by="ann") == queryset.resume() == 1
     assert tick(schedule) is None

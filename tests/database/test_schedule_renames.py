@@ -1,4 +1,4 @@
-"""A schedule follows the alias of its task: through a deploy, beside old workers, and back."""
+"""Tests that a schedule follows its renamed task through deploys, mixed versions and rollbacks."""
 
 from datetime import timedelta
 
@@ -25,8 +25,8 @@ def clock():
 
 
 @pytest.fixture
-def code(monkeypatch):
-    """Switch to a version of the project's code, and declare its schedules as a worker does."""
+def deploy(monkeypatch):
+    """Return a function that switches to another code version and declares its schedules."""
 
     def switch(name, schedule=HOURLY, aliases=None):
         def function():
@@ -38,117 +38,117 @@ def code(monkeypatch):
             aliases = [OLD] if name == NEW else []
         task(name=name, aliases=aliases, schedule=schedule)(function)
         done = schedules.declare("default")
-        return {word: names for word, names in done._asdict().items() if names}
+        return {change: names for change, names in done._asdict().items() if names}
 
     return switch
 
 
-def fire():
-    """Make the due jobs of all schedules whose task this code knows; return how many."""
-    made = 0
+def fire_due_schedules():
+    """Create the due jobs of all schedules whose task is registered; return their number."""
+    count = 0
     for schedule in Schedule.objects.all():
         try:
             result = tick(schedule)
         except UnknownTask:
             continue
-        made += len(result.jobs) if result else 0
-    return made
+        count += len(result.jobs) if result else 0
+    return count
 
 
-def stored():
+def stored_names_and_tasks():
     return list(Schedule.objects.values_list("name", "task"))
 
 
 @pytest.mark.parametrize("many", [False, True])
-def test_a_deploy_and_its_rollback_keep_the_row(code, clock, monkeypatch, many):
+def test_a_deploy_and_its_rollback_keep_the_row(deploy, clock, monkeypatch, many):
     if many:
         monkeypatch.setattr(declarations, "STEP", 1)
     rules = [HOURLY, every(hours=1, overlap="allow", name="zone")]
-    code(OLD, rules)
+    deploy(OLD, rules)
     ids = set(Schedule.objects.values_list("pk", flat=True))
     for name in (NEW, OLD, NEW):
-        # The tick falls between the last old worker and the first new one.
+        # The tick falls due after the last old worker stops and before a new one starts.
         clock.move(STEP)
-        assert sorted(code(name, rules)["changed"]) == [name, "zone"]
-        assert stored() == [(name, name), ("zone", name)]
-        assert fire() == 2
+        assert sorted(deploy(name, rules)["changed"]) == [name, "zone"]
+        assert stored_names_and_tasks() == [(name, name), ("zone", name)]
+        assert fire_due_schedules() == 2
     assert set(Schedule.objects.values_list("pk", "fired")) == {(pk, 3) for pk in ids}
-    assert code(NEW, rules, aliases=[]) == {}
+    assert deploy(NEW, rules, aliases=[]) == {}
 
 
 @pytest.mark.parametrize("name", [None, "nightly"])
-def test_old_and_new_workers_share_the_row_until_the_old_ones_stop(code, clock, name):
+def test_old_and_new_workers_share_the_row_until_the_old_ones_stop(deploy, clock, name):
     rule = every(hours=1, overlap="allow", name=name)
-    code(OLD, rule)
+    deploy(OLD, rule)
     for first, second in [(OLD, NEW), (NEW, OLD)]:
         clock.move(STEP)
         Worker.objects.all().delete()
         make_worker(name="old", tasks=[OLD])
         make_worker(name="new", tasks=[NEW])
-        assert (code(first, rule), fire()) == ({}, 1)
-        assert (code(second, rule), fire()) == ({}, 0)
-        assert stored() == [(name or OLD, OLD)]
+        assert (deploy(first, rule), fire_due_schedules()) == ({}, 1)
+        assert (deploy(second, rule), fire_due_schedules()) == ({}, 0)
+        assert stored_names_and_tasks() == [(name or OLD, OLD)]
     Worker.objects.filter(name="old").delete()
-    code(NEW, rule)
-    assert (stored(), fire()) == ([(name or NEW, NEW)], 0)
+    deploy(NEW, rule)
+    assert (stored_names_and_tasks(), fire_due_schedules()) == ([(name or NEW, NEW)], 0)
 
 
-def test_a_rollback_is_not_undone_by_the_remaining_new_workers(code):
-    code(OLD)
-    code(NEW)
+def test_a_rollback_is_not_undone_by_the_remaining_new_workers(deploy):
+    deploy(OLD)
+    deploy(NEW)
     make_worker(tasks=[OLD])
     for name in (OLD, NEW, OLD):
-        code(name)
-        assert stored() == [(OLD, OLD)]
+        deploy(name)
+        assert stored_names_and_tasks() == [(OLD, OLD)]
 
 
-def test_a_rollback_fires_at_once_and_restores_the_definition_later(code, clock):
-    code(OLD)
-    code(NEW, every(minutes=1))
-    code(OLD)
+def test_rollback_fires_immediately_and_restores_definition_later(deploy, clock):
+    deploy(OLD)
+    deploy(NEW, every(minutes=1))
+    deploy(OLD)
     clock.move(61)
-    assert (Schedule.objects.get().expression, fire()) == ("60", 1)
+    assert (Schedule.objects.get().expression, fire_due_schedules()) == ("60", 1)
     clock.move(timedelta(minutes=3))
-    code(OLD)
+    deploy(OLD)
     assert Schedule.objects.get().expression == "3600"
 
 
-def test_a_pause_is_kept(code, clock):
-    code(OLD)
+def test_pause_survives_rename(deploy, clock):
+    deploy(OLD)
     Schedule.objects.all().pause(by="ann")
     for name in (NEW, OLD):
-        code(name)
+        deploy(name)
         clock.move(STEP)
-        assert (fire(), Schedule.objects.get().paused_by) == (0, "ann")
+        assert (fire_due_schedules(), Schedule.objects.get().paused_by) == (0, "ann")
 
 
 @pytest.mark.parametrize("names", [(OLD, NEW), (NEW, OLD)])
-def test_a_job_of_the_former_name_prevents_an_overlap(code, clock, names):
+def test_job_with_former_name_prevents_overlap(deploy, clock, names):
     rule = every(hours=1)
     for name in (OLD, names[0]):
-        code(name, rule)
+        deploy(name, rule)
     clock.move(STEP)
-    assert fire() == 1
-    code(names[1], rule)
+    assert fire_due_schedules() == 1
+    deploy(names[1], rule)
     clock.move(STEP)
-    assert fire() == 0
+    assert fire_due_schedules() == 0
     Job.objects.all().cancel()
     clock.move(STEP)
-    assert fire() == 1
+    assert fire_due_schedules() == 1
     assert Job.objects.pending().get().dedup_id == f"schedule:{names[1]}"
 
 
-def test_a_task_that_was_renamed_twice(code):
-    code(OLD)
-    code(NEW)
-    code("tests.tasks.third", aliases=[OLD, NEW])
-    assert stored() == [("tests.tasks.third",) * 2]
-    code(OLD)
-    assert stored() == [(OLD, OLD)]
+def test_task_renamed_twice(deploy):
+    deploy(OLD)
+    deploy(NEW)
+    deploy("tests.tasks.third", aliases=[OLD, NEW])
+    assert stored_names_and_tasks() == [("tests.tasks.third",) * 2]
+    deploy(OLD)
+    assert stored_names_and_tasks() == [(OLD, OLD)]
 
 
 @pytest.mark.parametrize("old_is_enabled", [True, False])
-def test_rows_that_an_earlier_release_stored_under_both_names(code, old_is_enabled):
+def test_rows_stored_under_both_names_are_merged(deploy, old_is_enabled):
     code_row = {"origin": "code", "rule": HOURLY}
     old = a_schedule(
         name=OLD, task=OLD, ago=3.5 * STEP, enabled=old_is_enabled, **code_row
@@ -157,27 +157,27 @@ def test_rows_that_an_earlier_release_stored_under_both_names(code, old_is_enabl
     last_tick = new.created_at + STEP
     Schedule.objects.filter(pk=new.pk).update(last_tick=last_tick)
     Schedule.objects.filter(pk=new.pk).pause(by="ann")
-    code(NEW)
+    deploy(NEW)
     kept = Schedule.objects.get(enabled=True)
     assert kept.pk == (old.pk if old_is_enabled else new.pk)
     assert (kept.name, kept.last_tick, kept.state) == (NEW, last_tick, "paused")
 
 
-def test_a_schedule_of_the_admin_under_the_former_name_stays_in_force(code):
+def test_admin_schedule_with_former_name_is_kept(deploy):
     a_schedule(HOURLY, name=OLD, task=OLD)
-    assert code(OLD) == code(NEW) == {"clashing": [OLD]}
-    assert stored() == [(OLD, OLD)]
+    assert deploy(OLD) == deploy(NEW) == {"clashing": [OLD]}
+    assert stored_names_and_tasks() == [(OLD, OLD)]
 
 
-def test_a_schedule_may_keep_the_former_name(code):
-    code(OLD)
-    code(NEW, [every(hours=1, name=OLD), every(days=1)])
-    assert stored() == [(OLD, NEW), (NEW, NEW)]
+def test_a_schedule_may_keep_the_former_name(deploy):
+    deploy(OLD)
+    deploy(NEW, [every(hours=1, name=OLD), every(days=1)])
+    assert stored_names_and_tasks() == [(OLD, NEW), (NEW, NEW)]
     assert Schedule.objects.get(name=OLD).expression == "3600"
 
 
-def test_a_row_that_changes_before_it_is_locked_is_retried(code, clock, monkeypatch):
-    code(OLD)
+def test_a_row_that_changes_before_it_is_locked_is_retried(deploy, clock, monkeypatch):
+    deploy(OLD)
     clock.move(STEP)
     rename = renames.rename
 
@@ -187,12 +187,12 @@ def test_a_row_that_changes_before_it_is_locked_is_retried(code, clock, monkeypa
 
     with monkeypatch.context() as patch:
         patch.setattr(renames, "rename", rename_after_a_rival)
-        assert code(NEW) == {"busy": [NEW]}
+        assert deploy(NEW) == {"busy": [NEW]}
     assert Schedule.objects.get().state == "active"
-    assert code(NEW) == {"changed": [NEW]}
+    assert deploy(NEW) == {"changed": [NEW]}
 
 
-def test_a_late_report_does_not_mark_a_schedule_that_has_fired_as_broken():
+def test_late_problem_report_is_ignored_after_schedule_fired():
     schedule = a_schedule(ago=1.5 * STEP)
     assert tick(schedule).jobs
     rows = QuerySet(Schedule, using="default")

@@ -1,4 +1,4 @@
-"""A schedule that is probably a mistake keeps running, and whoever stores or lists it is warned."""
+"""Tests that a probably mistaken schedule still runs, but warns when it is stored or listed."""
 
 import json
 import time
@@ -20,14 +20,14 @@ def test_put_logs_a_warning(caplog):
 
 
 def test_the_command_warns_once_on_stderr(capsys, caplog):
-    words = [
+    put_arguments = [
         "put",
         "s",
         "--task=tests.tasks.add",
         "--args=[1,2]",
         "--cron=*/90 * * * *",
     ]
-    for arguments in (words, ["list"]):
+    for arguments in (put_arguments, ["list"]):
         call_command("jobs", "schedules", *arguments, "--json")
         out, err = capsys.readouterr()
         assert json.loads(out) and err.count("every()") == 1
@@ -43,7 +43,7 @@ def test_the_command_reports_start_and_end(capsys):
     assert "Starts: 2049-07-01 00:00:00" in out and "Ends: 2049-07-02 18:30:00" in out
 
 
-def test_the_command_refuses_arguments_that_are_given_twice():
+def test_command_rejects_arguments_given_twice():
     with pytest.raises(CommandError, match=r"\[1, 2\], but --options has \[3, 4\]"):
         call_command(
             *("jobs", "schedules", "put", "s", "--task=tests.tasks.add", "--every=1h"),
@@ -51,12 +51,12 @@ def test_the_command_refuses_arguments_that_are_given_twice():
         )
 
 
-def test_a_stored_expiry_that_looks_like_a_timestamp_still_makes_jobs():
+def test_stored_expiry_that_looks_like_a_timestamp_still_creates_jobs():
     tick(a_schedule(ago=STEP + HALF, options={"expires": time.time()}))
     assert Job.objects.get().expires_at is not None
 
 
-def test_a_stored_dedup_flag_that_is_a_string_still_makes_jobs(capsys):
+def test_stored_string_dedup_flag_still_creates_jobs(capsys):
     options = {"dedup": {"id": "a", "replace": "False", "rerun": ""}}
     tick(a_schedule(ago=STEP + HALF, options=options))
     assert Job.objects.get().dedup_id == "a"

@@ -1,4 +1,4 @@
-"""The scheduler: a thread that makes jobs of ticks, whatever is wrong with one schedule."""
+"""Tests for the scheduler thread, which creates jobs from ticks and isolates broken schedules."""
 
 import contextlib
 import logging
@@ -31,38 +31,37 @@ def nothing_declared(monkeypatch):
 
 
 @pytest.fixture
-def ticker():
+def default_scheduler():
     yield Scheduler("default")
     statement_timeout.lift_time_limit("default")
 
 
-def test_it_sleeps_until_the_next_tick(ticker):
+def test_scheduler_sleeps_until_the_next_tick(default_scheduler):
     schedule = a_schedule(every(seconds=2, args=[1, 2]), ago=LONG)
-    assert ticker.turn() < 0.1  # the tick that was missed
+    assert default_scheduler.turn() < 0.1  # This turn fires the missed tick.
     assert Job.objects.count() == 1
-    # The next one may be due by then, too.
-    assert eventually(ticker.turn) <= 2
+    # The next tick may already be due too, so allow several turns.
+    assert eventually(default_scheduler.turn) <= 2
     a_schedule(every(hours=1, args=[1, 2]), name="later")
     Schedule.objects.filter(pk=schedule.pk).delete()
-    ticker.turn()
-    assert ticker.turn() == 5
+    default_scheduler.turn()
+    assert default_scheduler.turn() == 5
 
 
-def test_without_schedules_it_holds_no_connection(ticker):
-    assert 20 < ticker.turn() <= 30
+def test_scheduler_without_schedules_holds_no_connection(default_scheduler):
+    assert 20 < default_scheduler.turn() <= 30
     assert connection.connection is None
     with statements() as sent:
-        ticker.turn()
-    # What the code declares is for once a minute.
+        default_scheduler.turn()
+    # The schedules declared in code are synced only once a minute, so there is just one query.
     assert len([sql for sql in sent if "leasequeue_schedule" in sql]) == 1
 
 
-def test_what_is_idle_costs_little(ticker):
-    """A look every five seconds is one statement."""
+def test_idle_poll_is_one_query(default_scheduler):
     a_schedule(every(hours=1, args=[1, 2]))
-    ticker.turn(), ticker.turn()
+    default_scheduler.turn(), default_scheduler.turn()
     with statements() as sent:
-        ticker.turn()
+        default_scheduler.turn()
     assert len(sent) == 1
 
 
@@ -74,15 +73,15 @@ def test_what_is_idle_costs_little(ticker):
         ({"task": "gone"}, "No worker that looked at it knows the task gone."),
     ],
 )
-def test_a_bad_schedule_stops_only_itself_and_heals(
-    ticker, caplog, columns, problem, monkeypatch
+def test_broken_schedule_does_not_affect_others_and_recovers(
+    default_scheduler, caplog, columns, problem, monkeypatch
 ):
     bad = a_schedule(name="bad", ago=2 * STEP + HALF, **columns)
     a_schedule(name="good", ago=STEP + HALF)
     with caplog.at_level(logging.WARNING, "django_leasequeue.worker"):
-        ticker.turn()
-        ticker._set_aside.clear()
-        ticker.turn()
+        default_scheduler.turn()
+        default_scheduler._set_aside.clear()
+        default_scheduler.turn()
     assert Job.objects.filter(schedule="good").count() == 1
     [record] = caplog.records
     assert problem in record.getMessage() and "bad" in record.getMessage()
@@ -91,16 +90,16 @@ def test_a_bad_schedule_stops_only_itself_and_heals(
     Schedule.objects.filter(name="bad").update(
         args=[1, 2], expression="3600", task="tests.tasks.add"
     )
-    ticker._set_aside.clear()
-    ticker.turn()
+    default_scheduler._set_aside.clear()
+    default_scheduler.turn()
     assert Job.objects.get(schedule="bad").tick == nth(bad, 2)
     healed = Schedule.objects.get(name="bad")
     assert (healed.problem, healed.problem_at, healed.state) == ("", None, "active")
 
 
 @contextlib.contextmanager
-def at_it(name):
-    """Another transaction has the schedule's row locked, as while a receiver of a tick thinks."""
+def locked_schedule(name):
+    """Lock the schedule's row from another connection, as a slow before_schedule receiver would."""
     with new_connection() as other:
         other.set_autocommit(False)
         with other.cursor() as cursor:
@@ -116,8 +115,8 @@ def at_it(name):
 @pytest.mark.skipif(
     not connection.features.has_select_for_update, reason="has no row locks"
 )
-def test_no_worker_waits_for_a_locked_schedule(ticker, monkeypatch):
-    """Neither to say that its code has it still nor to change it."""
+def test_no_worker_waits_for_a_locked_schedule(default_scheduler, monkeypatch):
+    """The worker waits neither to confirm that the schedule is declared nor to update it."""
     task = registry.get("tests.tasks.add")
     rules = {name: every(hours=1, args=[1, 2], name=name) for name in ("a", "b")}
 
@@ -125,39 +124,39 @@ def test_no_worker_waits_for_a_locked_schedule(ticker, monkeypatch):
         return {name: (task, rule) for name, rule in rules.items()}
 
     monkeypatch.setattr(registry, "declared", declared)
-    ticker.turn()
+    default_scheduler.turn()
     Schedule.objects.update(seen_at=DatabaseNow(-60))
     rules["b"] = every(hours=2, args=[1, 2], name="b")
     a_schedule(name="due", ago=STEP + HALF)
-    ticker._declare_at = 0.0
-    with at_it("a"), at_it("b"):
-        ticker.turn()
+    default_scheduler._declare_at = 0.0
+    with locked_schedule("a"), locked_schedule("b"):
+        default_scheduler.turn()
     assert Job.objects.get().schedule == "due"
     assert Schedule.objects.get(name="b").expression == "3600"
-    # It is said again soon.
-    ticker._declare_at -= 2
-    ticker.turn()
+    # The update of the locked schedule is retried within two seconds.
+    default_scheduler._declare_at -= 2
+    default_scheduler.turn()
     assert Schedule.objects.get(name="b").expression == "7200"
 
 
 @pytest.mark.skipif(
     not connection.features.has_select_for_update, reason="has no row locks"
 )
-def test_while_a_schedule_is_locked_it_asks_less_and_less_often(ticker, monkeypatch):
+def test_polling_backs_off_while_a_schedule_is_locked(default_scheduler, monkeypatch):
     monkeypatch.setattr(scheduler.random, "uniform", lambda low, high: high)
     schedule = a_schedule(ago=STEP + HALF)
-    with at_it("s"):
-        pauses = [ticker.turn() for _ in range(7)]
+    with locked_schedule("s"):
+        pauses = [default_scheduler.turn() for _ in range(7)]
     assert pauses == [0.05, 0.1, 0.2, 0.4, 0.8, 1.0, 1.0]
-    ticker.turn()
+    default_scheduler.turn()
     assert Job.objects.get().tick == nth(schedule, 1)
     Schedule.objects.update(next_tick=DatabaseNow())
-    with at_it("s"):
-        assert ticker.turn() == 0.05
+    with locked_schedule("s"):
+        assert default_scheduler.turn() == 0.05
 
 
-def test_a_receiver_that_exits_ends_no_ticker(ticker):
-    """It would end that of each worker in turn, and no worker would make ticks any more."""
+def test_system_exit_in_receiver_does_not_stop_the_scheduler(default_scheduler):
+    """Otherwise the receiver would stop the scheduler of every worker, one after another."""
     a_schedule(name="bad", ago=2 * STEP + HALF)
     a_schedule(name="good", ago=STEP + HALF)
 
@@ -167,25 +166,25 @@ def test_a_receiver_that_exits_ends_no_ticker(ticker):
 
     signals.before_schedule.connect(leave)
     try:
-        ticker.turn()
+        default_scheduler.turn()
     finally:
         signals.before_schedule.disconnect(leave)
     assert Job.objects.get().schedule == "good"
     assert "SystemExit" in Schedule.objects.get(name="bad").problem
 
 
-def test_each_schedule_has_the_time_of_a_verb_for_itself(ticker, monkeypatch):
-    """Else the last of many would be cut off."""
+def test_each_schedule_gets_its_own_statement_timeout(default_scheduler, monkeypatch):
+    """With a shared timeout, the last of many schedules would be interrupted."""
     a_schedule(name="a", ago=STEP + HALF)
     a_schedule(name="b", ago=STEP + HALF)
     seen = []
 
     def note(**_):
-        seen.append(statement_timeout._calls.get(id(ticker._bounded)))
+        seen.append(statement_timeout._calls.get(id(default_scheduler._bounded)))
 
     signals.before_schedule.connect(note)
     try:
-        ticker.turn()
+        default_scheduler.turn()
     finally:
         signals.before_schedule.disconnect(note)
     first, second = seen
@@ -193,8 +192,10 @@ def test_each_schedule_has_the_time_of_a_verb_for_itself(ticker, monkeypatch):
         assert first[1] is not second[1]
 
 
-def test_receiver_that_holds_the_gil_is_no_stall(ticker, monkeypatch):
-    """The supervisor reads this flag once no Python code runs in a child."""
+def test_receiver_holding_the_gil_is_not_treated_as_a_stall(
+    default_scheduler, monkeypatch
+):
+    """The supervisor reads the user-code flag when a child stops executing Python code."""
     flag, seen = bytearray(1), []
     monkeypatch.setattr(liveness, "_project_code_flag", flag)
     a_schedule(ago=STEP + HALF)
@@ -204,30 +205,30 @@ def test_receiver_that_holds_the_gil_is_no_stall(ticker, monkeypatch):
 
     signals.before_schedule.connect(note)
     try:
-        ticker.turn()
+        default_scheduler.turn()
     finally:
         signals.before_schedule.disconnect(note)
     assert seen == [1]
 
 
-def test_a_bad_schedule_is_looked_at_now_and_then(ticker):
+def test_broken_schedule_is_not_retried_on_every_turn(default_scheduler):
     a_schedule(ago=STEP + HALF, args=[1])
-    ticker.turn()
+    default_scheduler.turn()
     with statements() as sent:
-        assert 4 < ticker.turn() <= 5
+        assert 4 < default_scheduler.turn() <= 5
     assert len(sent) == 1
 
 
-def test_older_code_leaves_a_new_task_to_others(ticker):
-    """For a minute it says nothing, since newer code may be about to run it."""
+def test_unknown_task_is_left_to_workers_with_newer_code(default_scheduler):
+    """No problem is recorded for a minute, as a worker with newer code may know the task."""
     schedule = a_schedule(ago=STEP + HALF, task="new", next_tick=DatabaseNow())
-    ticker.turn()
+    default_scheduler.turn()
     assert Schedule.objects.get().problem == ""
     with temporary_task(lambda a, b: None, name="new"):
         assert len(tick(schedule).jobs) == 1
 
 
-def test_an_outage_is_no_problem_of_a_schedule(ticker, monkeypatch):
+def test_outage_does_not_mark_a_schedule_as_broken(default_scheduler, monkeypatch):
     a_schedule(ago=STEP + HALF)
     error = connection_lost()
 
@@ -235,14 +236,14 @@ def test_an_outage_is_no_problem_of_a_schedule(ticker, monkeypatch):
         raise error
 
     monkeypatch.setattr(firing, "make_due_jobs", lost)
-    monkeypatch.setattr(ticker._bounded, "is_away", lambda error: True)
+    monkeypatch.setattr(default_scheduler._bounded, "is_away", lambda error: True)
     with pytest.raises(OperationalError):
-        ticker.turn()
+        default_scheduler.turn()
     assert Schedule.objects.get().problem == ""
 
 
-def test_130_workers_make_one_job_of_a_tick():
-    """Case 130, here with threads; see also tests/crash/test_schedules.py."""
+def test_concurrent_schedulers_create_one_job_per_tick():
+    """This test uses threads; tests/crash/test_schedules.py uses processes."""
     a_schedule(
         every(seconds=1, missed="all", overlap="allow", cap=50, args=[1, 2]), ago=LONG
     )
@@ -254,14 +255,16 @@ def test_130_workers_make_one_job_of_a_tick():
             own.turn()
 
     together(4, work)
-    made = ticks()
-    assert len(made) == len(set(made))
+    fired_ticks = ticks()
+    assert len(fired_ticks) == len(set(fired_ticks))
     last = Schedule.objects.get()
-    assert last.fired == len(made) and last.last_tick == made[-1] and start
+    assert (
+        last.fired == len(fired_ticks) and last.last_tick == fired_ticks[-1] and start
+    )
 
 
-def test_129_it_ticks_beside_jobs_that_hold_all_slots(monkeypatch, tmp_path):
-    """Case 129: the thread waits for no job; a worker makes and runs what is due."""
+def test_worker_with_one_thread_creates_and_runs_scheduled_job(monkeypatch, tmp_path):
+    """The scheduler has its own thread, so it doesn't wait for a free job slot."""
     monkeypatch.setattr(scheduler.random, "uniform", lambda low, high: low)
     a_schedule(every(hours=1, args=[1, 2]), ago=STEP + HALF)
     worker = InProcess(options(threads=1), DrainProgress(None))
@@ -273,13 +276,13 @@ def test_129_it_ticks_beside_jobs_that_hold_all_slots(monkeypatch, tmp_path):
     assert Job.objects.get().result == 3
 
 
-def test_a_drain_makes_no_ticks():
+def test_drain_does_not_fire_schedules():
     a_schedule(ago=STEP + HALF)
     InProcess(options(drain=True), DrainProgress(None)).run()
     assert not Job.objects.exists()
 
 
-def test_receivers_get_the_schedule(ticker):
+def test_receivers_get_the_schedule(default_scheduler):
     seen = []
 
     def note(sender, schedule, tick, **_):
@@ -288,7 +291,7 @@ def test_receivers_get_the_schedule(ticker):
     signals.before_schedule.connect(note)
     try:
         schedule = a_schedule(ago=STEP + HALF)
-        ticker.turn()
+        default_scheduler.turn()
     finally:
         signals.before_schedule.disconnect(note)
     assert seen == [(Schedule, "s", nth(schedule, 1))]

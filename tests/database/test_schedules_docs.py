@@ -1,4 +1,4 @@
-"""The Python of docs/schedules.md does what the text beside it says."""
+"""Tests that the examples in docs/schedules.md behave as documented."""
 
 import shlex
 import sys
@@ -18,12 +18,12 @@ from tests.support.processes import ROOT
 from tests.support.scheduling import HALF, STEP, a_schedule, nth, tick
 
 TEXT = (ROOT / "docs/schedules.md").read_text()
-TASKS, PUT, REMOVE, HOOK, VERBS = documents.blocks("python", TEXT)
+TASKS, PUT, REMOVE, HOOK, ACTIONS = documents.blocks("python", TEXT)
 
 
 @pytest.fixture
 def module(monkeypatch):
-    """The tasks of the page, as if workers found them."""
+    """Execute the page's task definitions in a module that workers would discover."""
     monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
     module = ModuleType("tests.tasks.schedules")
     monkeypatch.setitem(sys.modules, module.__name__, module)
@@ -31,7 +31,7 @@ def module(monkeypatch):
     return module
 
 
-def test_the_tasks(module):
+def test_task_examples(module):
     name = "tests.tasks.schedules.fetch_prices"
     added = declare("default").added
     assert {name, "all prices", "of 2050"} <= {*added}
@@ -42,14 +42,14 @@ def test_the_tasks(module):
     assert {line.state for line in lines("default")} == {"active"}
 
 
-def test_schedules_made_at_run_time(module):
+def test_put_and_remove_examples(module):
     exec(PUT, vars(module))
     assert Schedule.objects.get(name="report:42").args == [42]
     exec(REMOVE, vars(module))
     assert not Schedule.objects.exists()
 
 
-def test_the_commands(module):
+def test_command_examples(module):
     exec(PUT, vars(module))
     [block] = documents.blocks("console", TEXT)
     for line in block.replace("shop.tasks", module.__name__).splitlines():
@@ -57,15 +57,15 @@ def test_the_commands(module):
     assert (Job.objects.get().args, Schedule.objects.get().name) == ([8], "report:42")
 
 
-def test_the_receiver(module):
-    exec(HOOK, found := vars(module))
+def test_receiver_example(module):
+    exec(HOOK, namespace := vars(module))
     try:
         rule = every(hours=1, args=["all"])
         task = "tests.tasks.schedules.fetch_prices"
         schedule = a_schedule(rule, name="all prices", task=task, ago=STEP + HALF)
         fired = tick(schedule)
     finally:
-        before_schedule.disconnect(found["look_at_tick"])
+        before_schedule.disconnect(namespace["look_at_tick"])
     day = nth(schedule, 1)
     if day.month == 8:
         assert fired.skipped_why == "closed in August"
@@ -73,30 +73,30 @@ def test_the_receiver(module):
         assert fired.jobs[0].args == [day.date().isoformat()]
 
 
-def test_the_verbs(module):
+def test_pause_resume_and_run_now_example(module):
     declare("default")
-    exec(VERBS, found := {})
+    exec(ACTIONS, namespace := {})
     job = Job.objects.get()
-    assert found["job"] == job and found["outcome"] == "added"
+    assert namespace["job"] == job and namespace["outcome"] == "added"
     assert (job.meta["run_by"], job.tick, job.queue) == ("ann", None, "slow")
     assert Schedule.objects.get(name="all prices").state == "active"
 
 
-def test_the_table_of_options():
-    told = {
+def test_options_table_lists_all_options():
+    documented = {
         name.strip("`, ")
         for row in documents.table("option", TEXT)
         for name in row[0].split()
     }
     fields = Recurrence.__dataclass_fields__.keys() - {"kind", "text", "tz"}
-    assert told == fields
+    assert documented == fields
 
 
 @pytest.mark.parametrize("line", ["L", "LW", "1,15", "*/10", "1-5"])
-def test_days_that_the_page_names(line):
+def test_documented_day_of_month_syntax(line):
     assert cron(f"0 0 {line} * *").text
 
 
 @pytest.mark.parametrize("line", ["MON#2", "5L", "MON-FRI"])
-def test_weekdays_that_the_page_names(line):
+def test_documented_weekday_syntax(line):
     assert cron(f"0 0 * JAN {line}").text

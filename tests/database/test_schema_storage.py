@@ -1,4 +1,4 @@
-"""How PostgreSQL keeps the job table, and that the others are left as they are."""
+"""Tests for the job table's fillfactor on PostgreSQL. Other databases are left unchanged."""
 
 import pytest
 from django.db import connection
@@ -11,7 +11,7 @@ from django_leasequeue.operations import LeaveRoom
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def options():
+def get_table_options():
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT reloptions FROM pg_class WHERE oid = %s::regclass",
@@ -20,36 +20,38 @@ def options():
         return cursor.fetchone()[0]
 
 
-def run(how):
+def run_operation(direction):
     state = MigrationExecutor(connection).loader.project_state()
     with connection.schema_editor() as editor:
-        getattr(LeaveRoom(), how)("leasequeue", editor, state, state)
+        getattr(LeaveRoom(), direction)("leasequeue", editor, state, state)
 
 
 @pytest.mark.skipif(connection.vendor != "postgresql", reason="only PostgreSQL has it")
-def test_160_pages_keep_room_for_updates():
-    """Case 160: claim and settle find room beside the row; the operation may run twice."""
-    assert options() == ["fillfactor=50"]
-    for how, left in [
+def test_fillfactor_is_set_and_reversible():
+    """Pages keep free space for the UPDATEs of a claim and a settle. The operation is
+    idempotent.
+    """
+    assert get_table_options() == ["fillfactor=50"]
+    for direction, expected in [
         ("database_forwards", ["fillfactor=50"]),
         ("database_backwards", None),
         ("database_backwards", None),
         ("database_forwards", ["fillfactor=50"]),
     ]:
-        run(how)
-        assert options() == left
+        run_operation(direction)
+        assert get_table_options() == expected
 
 
 @pytest.mark.skipif(connection.vendor == "postgresql", reason="there it does something")
-def test_elsewhere_nothing_is_sent():
+def test_no_sql_on_other_databases():
     state = MigrationExecutor(connection).loader.project_state()
     editor = connection.schema_editor(collect_sql=True)
-    for how in (LeaveRoom().database_forwards, LeaveRoom().database_backwards):
-        how("leasequeue", editor, state, state)
+    for direction in (LeaveRoom().database_forwards, LeaveRoom().database_backwards):
+        direction("leasequeue", editor, state, state)
     assert editor.collected_sql == []
 
 
-def test_a_squashed_migration_can_name_it():
+def test_operation_is_serializable_for_squashed_migrations():
     text, imports = MigrationWriter.serialize(LeaveRoom())
     assert "".join(text.split()) == "django_leasequeue.operations.LeaveRoom()"
     assert imports == {"import django_leasequeue.operations"}

@@ -1,4 +1,4 @@
-"""db.session_reset: no job sees the session state of the job before it, however it was set."""
+"""Tests that no job sees the database session state of the previous job, however it was set."""
 
 import asyncio
 import contextlib
@@ -25,8 +25,8 @@ from django_leasequeue.worker.run import runner
 from django_leasequeue.worker.run.connection_threads import ConnectionThreads
 from tests.database.test_atomic import run as run_atomic
 from tests.database.test_sessions import (
-    drivers_of,
     execute,
+    get_driver_connections,
     in_worker,
     new_process,  # noqa: F401
     write,
@@ -106,7 +106,7 @@ def fetch(sql=GET_TENANT, using="default"):
 
 
 def assert_does_not_leak(change, query=GET_TENANT, *, using="default", reused=IS_RESET):
-    """Run `change()` as a job, twice; the jobs before and after must see a new session."""
+    """Run `change()` as a job twice, and assert that the jobs around it see a clean session."""
     seen = []
 
     def read():
@@ -117,7 +117,7 @@ def assert_does_not_leak(change, query=GET_TENANT, *, using="default", reused=IS
         read()
 
     jobs = read, change_and_read, read, change_and_read, read
-    drivers = drivers_of(*jobs, using=using)
+    drivers = get_driver_connections(*jobs, using=using)
     new, changed = seen[:2]
     assert new != changed
     assert seen == [new, changed, new, changed, new]
@@ -126,7 +126,7 @@ def assert_does_not_leak(change, query=GET_TENANT, *, using="default", reused=IS
 
 @pytest.fixture
 def options(monkeypatch):
-    """The OPTIONS of the connections that other threads open."""
+    """Return a mutable OPTIONS dict for the connections that other threads open."""
     changed = {**connection.settings_dict["OPTIONS"]}
     entry = {**connection.settings_dict, "OPTIONS": changed}
     monkeypatch.setitem(connections.settings, "default", entry)
@@ -238,7 +238,7 @@ def test_state_of_an_async_task():
 
 
 def in_default_executor(in_thread, call):
-    """Run `call()` from a worker's event loop until one thread has run it twice."""
+    """Run `call()` from a worker's event loop until an executor thread has been reused."""
     used, done = [], SimpleQueue()
 
     def note_and_call():
@@ -268,7 +268,7 @@ def in_default_executor(in_thread, call):
     ids=["to_thread", "not thread sensitive"],
 )
 def test_state_in_the_default_executor(in_thread):
-    """All async tasks share its threads."""
+    """All async tasks share the threads of the default executor."""
     seen = []
 
     def read_and_change():
@@ -295,11 +295,11 @@ def tenant_middleware(context):
     seen_by_middleware.append(fetch())
 
 
-@pytest.mark.parametrize("keeps", [True, False])
-def test_middleware_shares_its_session_with_its_task_only(keeps, settings):
+@pytest.mark.parametrize("keep_connections", [True, False])
+def test_middleware_shares_its_session_with_its_task_only(keep_connections, settings):
     settings.LEASEQUEUE = {
         "MIDDLEWARE": [f"{__name__}.tenant_middleware"],
-        "KEEP_CONNECTIONS": keeps,
+        "KEEP_CONNECTIONS": keep_connections,
     }
     seen_by_middleware.clear()
     new = fetch()
@@ -321,7 +321,7 @@ def test_connection_created_receivers_set_up_each_session():
     new = fetch()
     connection_created.connect(set_up)
     try:
-        first, second = drivers_of(*[lambda: seen.append(fetch())] * 2)
+        first, second = get_driver_connections(*[lambda: seen.append(fetch())] * 2)
     finally:
         connection_created.disconnect(set_up)
     assert first is second
@@ -338,18 +338,18 @@ def test_options_of_the_driver_are_restored():
         seen.append(getattr(connection.connection, name))
         setattr(connection.connection, name, type("Other", (seen[-1],), {}))
 
-    first, second = drivers_of(task, task)
+    first, second = get_driver_connections(task, task)
     assert first is second
     assert seen[0] is seen[1]
 
 
-def test_a_backend_that_opens_connections_its_own_way_gets_new_ones(monkeypatch):
+def test_backend_with_custom_get_new_connection_is_not_reused(monkeypatch):
     backend = type(connections["default"])
-    django_s = backend.get_new_connection
+    original = backend.get_new_connection
     monkeypatch.setattr(
-        backend, "get_new_connection", lambda self, params: django_s(self, params)
+        backend, "get_new_connection", lambda self, params: original(self, params)
     )
-    first, second = drivers_of(write, write)
+    first, second = get_driver_connections(write, write)
     assert first is not second
 
 
@@ -388,7 +388,7 @@ def test_cursors_and_prepared_statements(options, change, query, prepares):
 
 @postgresql
 def test_an_unfinished_iterator_does_not_break_the_next_job():
-    """Its cursor is closed when it is garbage-collected, which may be during any later job."""
+    """The iterator's cursor is closed on garbage collection, possibly during a later job."""
     Effect.objects.create(name="a")
     iterators = []
 
@@ -400,11 +400,11 @@ def test_an_unfinished_iterator_does_not_break_the_next_job():
         write()
         iterators.pop().close()
 
-    drivers_of(start, collect)
+    get_driver_connections(start, collect)
 
 
 @postgresql
-def test_postgresql_options_hold_for_each_job(options):
+def test_postgresql_options_apply_to_each_job(options):
     from django.db.backends.postgresql.psycopg_any import IsolationLevel
 
     level = IsolationLevel.SERIALIZABLE
@@ -426,14 +426,14 @@ def test_postgresql_options_hold_for_each_job(options):
         execute(SET_TENANT, "SET ROLE NONE", "SET TIME ZONE 'UTC'")
         connection.connection.isolation_level = IsolationLevel.REPEATABLE_READ
 
-    first, second = drivers_of(task, task)
+    first, second = get_driver_connections(task, task)
     assert first is second
     assert seen == [["pg_monitor", "serializable", "shared", "Asia/Tokyo", level]] * 2
 
 
 @postgresql
 @pytest.mark.parametrize("threshold", [0, 1])
-def test_psycopg_s_prepared_statements_are_kept(options, threshold):
+def test_psycopg_prepared_statements_are_kept(options, threshold):
     pytest.importorskip("psycopg")
     options |= {"server_side_binding": True, "prepare_threshold": threshold}
     assert_does_not_leak(lambda: execute(SET_TENANT))
@@ -442,12 +442,14 @@ def test_psycopg_s_prepared_statements_are_kept(options, threshold):
         "SELECT generic_plans + custom_plans FROM pg_prepared_statements "
         "WHERE statement LIKE 'SELECT COUNT%tests_effect%'"
     )
-    drivers_of(*[Effect.objects.count] * 4, lambda: seen.append(fetch(uses)))
+    get_driver_connections(
+        *[Effect.objects.count] * 4, lambda: seen.append(fetch(uses))
+    )
     assert seen == [[[4 - threshold]]]
 
 
 @postgresql
-def test_the_reset_is_one_round_trip_through_django_s_cursor():
+def test_reset_is_one_query_through_the_django_cursor():
     sent = []
 
     def trace(execute, sql, *args):
@@ -482,7 +484,7 @@ def test_a_connection_to_a_pooler_is_closed_instead_of_reset(
         "DISABLE_SERVER_SIDE_CURSORS": is_declared,
     }
     seen = []
-    first, second = drivers_of(
+    first, second = get_driver_connections(
         lambda: execute(SET_TENANT), lambda: seen.append(fetch())
     )
     assert first is not second
@@ -493,7 +495,7 @@ def test_a_connection_to_a_pooler_is_closed_instead_of_reset(
 
 
 @mysql
-def test_mysql_options_hold_for_each_job(options):
+def test_mysql_options_apply_to_each_job(options):
     options |= {
         "init_command": "SET @tenant = 'shared'; SET time_zone = '+09:00'",
         "collation": "utf8mb4_bin",
@@ -508,7 +510,7 @@ def test_mysql_options_hold_for_each_job(options):
         seen.append([*row, level, connection.isolation_level])
         execute(SET_TENANT, "SET NAMES latin1, sql_mode = '', time_zone = '+01:00'")
 
-    first, second = drivers_of(task, task)
+    first, second = get_driver_connections(task, task)
     assert first is second
     expected = ["shared", "+09:00", "utf8mb4_bin", "STRICT_ALL_TABLES"]
     assert seen == [[*expected, "SERIALIZABLE", "serializable"]] * 2
@@ -516,7 +518,7 @@ def test_mysql_options_hold_for_each_job(options):
 
 @mysql
 def test_a_connection_with_an_option_file_is_closed(options):
-    """The file may hold a password or an init-command."""
+    """The option file may contain a password or an init-command."""
     options["read_default_file"] = os.devnull
     assert_does_not_leak(lambda: execute(SET_TENANT), reused=False)
 
@@ -541,7 +543,7 @@ def test_a_connection_to_a_server_with_init_connect_is_closed():
 
 
 @mysql
-def test_a_server_that_refuses_change_user_is_asked_once(monkeypatch):
+def test_unsupported_change_user_is_tried_only_once(monkeypatch):
     calls = []
 
     def refuse(*_):
@@ -570,7 +572,7 @@ def test_a_connection_with_another_authorizer_is_closed():
 
 @sqlite
 @pytest.mark.usefixtures("new_process")
-def test_a_receiver_s_temporary_table_is_new_for_each_job():
+def test_temporary_table_of_receiver_is_recreated_for_each_job():
     def set_up(connection, **_):
         execute(TEMPORARY_TABLE[0], using=connection.alias)
 

@@ -1,4 +1,4 @@
-"""The connections of a worker's thread: which of them the next job gets."""
+"""Tests for reusing a worker thread's database connections between jobs."""
 
 import os
 import select
@@ -17,9 +17,13 @@ from django_leasequeue.worker.run import callbacks, sessions
 from django_leasequeue.worker.run import connections as connections_module
 from django_leasequeue.worker.run.connections import keep_connections, next_job
 from tests import tasks
-from tests.database.test_atomic import claimed_row
+from tests.database.test_atomic import create_claimed_job
 from tests.database.test_atomic import run as run_atomic
-from tests.database.test_connections import end, in_fork, number_of
+from tests.database.test_connections import (
+    end,
+    fork_with_multiprocessing,
+    get_connection_id,
+)
 from tests.models import Effect
 from tests.support.helpers import DEADLINE, eventually, in_thread
 from tests.support.task_runs import claimed, run
@@ -28,12 +32,12 @@ pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "othe
 
 
 @pytest.fixture(autouse=True)
-def django_s_defaults():
+def assert_default_conn_max_age():
     assert connection.settings_dict["CONN_MAX_AGE"] == 0
 
 
 def in_worker(work):
-    """Call it in a thread that keeps its connections, as those of a worker do."""
+    """Call `work()` in a thread that keeps its connections open, like a worker's thread."""
 
     def kept():
         keep_connections()
@@ -43,8 +47,8 @@ def in_worker(work):
         return thread.result()
 
 
-def drivers_of(*jobs, using="default"):
-    """Run functions as tasks, one after the other; return the driver's connections they had."""
+def get_driver_connections(*jobs, using="default"):
+    """Run the functions as consecutive tasks and return the driver connection that each used."""
 
     def work():
         seen = []
@@ -53,7 +57,8 @@ def drivers_of(*jobs, using="default"):
             def task(job=job):
                 job()
                 connections[using].ensure_connection()
-                # Kept, so that no other can have its place in memory.
+                # Keep a reference, so that a later connection can't reuse this one's
+                # memory address.
                 seen.append(connections[using].connection)
 
             assert run(task) == Succeeded("null")
@@ -74,34 +79,34 @@ def execute(*statements, using="default"):
             cursor.execute(sql)
 
 
-def test_the_next_job_has_the_connection_of_the_last():
+def test_next_job_reuses_the_connection():
 
     def dispatch():
         tasks.record_effect.using(dedup="one").dispatch("c")
 
     # On SQLite a duplicate sets a PRAGMA, after which the connection is closed.
     again = int if connection.vendor == "sqlite" else dispatch
-    first, *others = drivers_of(write, write, dispatch, again, int, write)
+    first, *others = get_driver_connections(write, write, dispatch, again, int, write)
     assert all(other is first for other in others)
 
 
-def test_that_of_each_database():
+def test_connection_of_each_database_is_reused():
     def both():
         write()
         Effect.objects.using("other").count()
 
     for alias in ("default", "other"):
-        first, second = drivers_of(both, both, using=alias)
+        first, second = get_driver_connections(both, both, using=alias)
         assert first is second
 
 
-def test_a_setting_gives_each_job_a_new_one(settings):
+def test_keep_connections_false_gives_each_job_a_new_connection(settings):
     settings.LEASEQUEUE = {"KEEP_CONNECTIONS": False}
-    first, second = drivers_of(write, write)
+    first, second = get_driver_connections(write, write)
     assert first is not second
 
 
-def test_atomic_tasks_hand_theirs_on():
+def test_connection_is_reused_after_atomic_task():
     def work():
         seen = []
 
@@ -112,15 +117,15 @@ def test_atomic_tasks_hand_theirs_on():
                 raise ValueError("as asked")
 
         for fails in (False, True, False):
-            run_atomic(task, job=claimed_row(args=[fails]))
+            run_atomic(task, job=create_claimed_job(args=[fails]))
         return seen
 
     first, *others = in_worker(work)
     assert all(other is first for other in others)
 
 
-def test_the_isolation_level_of_an_atomic_task_ends_with_it(monkeypatch):
-    """Though it has sent nothing, and so no transaction has begun by that level."""
+def test_isolation_level_of_atomic_task_does_not_leak(monkeypatch):
+    """The task runs no query, so no transaction has consumed the level that was set for it."""
     if connection.vendor != "mysql":
         pytest.skip("nothing is sent for it")
     options = connection.settings_dict["OPTIONS"]
@@ -146,7 +151,7 @@ def test_the_isolation_level_of_an_atomic_task_ends_with_it(monkeypatch):
     assert in_worker(work) == Succeeded('"REPEATABLE READ"')
 
 
-def test_a_thread_that_is_no_worker_s_closes_it_after_the_job():
+def test_non_worker_thread_closes_connection_after_the_job():
     assert run(write) == Succeeded("null")
     assert sessions.driver_of(connections["default"]) is None
 
@@ -156,20 +161,20 @@ def leave_autocommit_off():
 
 
 def test_a_connection_without_autocommit_is_not_reused():
-    first, second = drivers_of(leave_autocommit_off, write)
+    first, second = get_driver_connections(leave_autocommit_off, write)
     assert first is not second
 
 
 @pytest.fixture
 def new_process(monkeypatch):
-    """As if no job had been run in this process."""
+    """Reset connection tracking, as if this process had not run a job yet."""
     connection_created.disconnect(connections_module._opened)
     monkeypatch.setattr(connections_module, "_guarding", False)
     monkeypatch.setattr(os, "register_at_fork", lambda **_: None)
 
 
-def test_a_connection_from_before_the_first_job_is_looked_after(new_process):
-    """Such as that of a handler which logs the start of the job to the database."""
+def test_connection_opened_before_the_first_job_is_tracked(new_process):
+    """For example, a log handler may write the start of the job to the database."""
 
     def work():
         queue = SimpleQueue()
@@ -178,11 +183,11 @@ def test_a_connection_from_before_the_first_job_is_looked_after(new_process):
         connection.ensure_connection()
         return run(lambda: execute("BEGIN"))
 
-    left = in_worker(work)
-    assert left.error["exception_class"].endswith("TransactionLeftOpen")
+    outcome = in_worker(work)
+    assert outcome.error["exception_class"].endswith("TransactionLeftOpen")
 
 
-def test_a_connection_whose_opening_failed_is_looked_after(new_process):
+def test_connection_is_tracked_after_connection_created_receiver_fails(new_process):
     def fail(**_):
         raise ValueError("as asked")
 
@@ -191,10 +196,10 @@ def test_a_connection_whose_opening_failed_is_looked_after(new_process):
         connection_created.disconnect(fail)
         return run(lambda: execute("BEGIN"))
 
-    # As a receiver of the project's, which is there before a worker runs the first job.
+    # Like a project's receiver, this one is connected before the worker runs its first job.
     connection_created.connect(fail)
-    left = in_worker(work)
-    assert left.error["exception_class"].endswith("TransactionLeftOpen")
+    outcome = in_worker(work)
+    assert outcome.error["exception_class"].endswith("TransactionLeftOpen")
 
 
 def test_a_job_that_uses_no_connection_sends_nothing():
@@ -215,15 +220,15 @@ def test_a_job_that_uses_no_connection_sends_nothing():
 
 
 def test_a_connection_is_not_reused_after_its_settings_have_changed():
-    """Projects with a database for each tenant point an alias at another database."""
+    """Multi-tenant projects may point an alias at another database."""
 
     def switch():
         connection.settings_dict = connections["other"].settings_dict
         Effect.objects.create(name="other")
 
-    drivers_of(write, switch, write)
-    assert [one.name for one in Effect.objects.using("other")] == ["other"]
-    assert [one.name for one in Effect.objects.all()] == ["b", "b"]
+    get_driver_connections(write, switch, write)
+    assert [effect.name for effect in Effect.objects.using("other")] == ["other"]
+    assert [effect.name for effect in Effect.objects.all()] == ["b", "b"]
 
 
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
@@ -234,9 +239,9 @@ def test_a_forked_process_does_not_get_the_kept_connection():
         connections.close_all()
 
     def fork():
-        assert in_fork(connect_and_close) == 0
+        assert fork_with_multiprocessing(connect_and_close) == 0
 
-    first, second = drivers_of(write, fork)
+    first, second = get_driver_connections(write, fork)
     assert first is second
 
 
@@ -251,10 +256,10 @@ def test_close_closes_a_kept_connection():
     in_worker(work)
 
 
-# --- State on Django's wrapper
+# --- State on Django's DatabaseWrapper
 
 
-def block(execute, sql, params, many, context):
+def leaked_execute_wrapper(execute, sql, params, many, context):
     raise AssertionError("This execute wrapper was left by another job.")
 
 
@@ -272,7 +277,7 @@ def test_attributes_and_execute_wrappers_end_with_the_job(uses_database):
         if uses_database:
             write()
         set_tenant()
-        connection.execute_wrappers.append(block)
+        connection.execute_wrappers.append(leaked_execute_wrapper)
 
     def work():
         return run(task), run(get_tenant), run(write)
@@ -322,45 +327,45 @@ def test_execute_wrappers_of_connection_created_receivers_do_not_pile_up():
 # --- Old and broken connections
 
 
-def test_one_that_is_too_old_is_not_handed_on(monkeypatch):
+def test_connection_past_max_age_is_not_reused(monkeypatch):
     monkeypatch.setattr(sessions, "_MAX_AGE", 0)
-    first, second = drivers_of(write, write)
+    first, second = get_driver_connections(write, write)
     assert first is not second
 
 
-def test_one_that_the_server_has_just_cut_fails_no_job():
-    """Though it was used a moment ago, so that no statement tests it."""
+def test_connection_closed_by_server_between_jobs_is_replaced():
+    """The connection was used too recently to get a health-check query."""
     if connection.vendor == "sqlite":
         pytest.skip("no server")
 
     def work():
         assert run(write) == Succeeded("null")
-        number = int(run(lambda: number_of(connection)).result)
-        mine = sessions.driver_of(connections["default"])
-        descriptor = mine.fileno()
-        end(number)
+        connection_id = int(run(lambda: get_connection_id(connection)).result)
+        driver_connection = sessions.driver_of(connections["default"])
+        descriptor = driver_connection.fileno()
+        end(connection_id)
         assert select.select([descriptor], [], [], DEADLINE)[0]
         seen = []
         assert run(lambda: seen.append(Effect.objects.count())) == Succeeded("null")
-        return seen, sessions.driver_of(connections["default"]) is mine
+        return seen, sessions.driver_of(connections["default"]) is driver_connection
 
     assert in_worker(work) == ([1], False)
 
 
-def test_nor_one_that_it_cuts_before_the_job_uses_it(monkeypatch):
-    """Such as a job that waits for another service for minutes, and then stores the answer."""
+def test_connection_closed_by_server_before_first_use_is_replaced(monkeypatch):
+    """For example, a job may wait minutes for another service before it stores the response."""
     if connection.vendor == "sqlite":
         pytest.skip("no server")
 
     def work():
-        number = []
+        connection_id = []
 
         def look():
-            number.append(number_of(connection))
+            connection_id.append(get_connection_id(connection))
 
         def task():
-            end(*number)
-            # It is a moment since the last job.
+            end(*connection_id)
+            # Simulate that the connection has been idle since the previous job.
             monkeypatch.setattr(sessions, "IDLE", -1)
             write()
 
@@ -369,24 +374,24 @@ def test_nor_one_that_it_cuts_before_the_job_uses_it(monkeypatch):
     assert in_worker(work) == (Succeeded("null"), Succeeded("null"))
 
 
-def test_a_connection_is_not_asked_between_two_jobs(monkeypatch):
-    asked = []
+def test_health_check_runs_only_after_idle_time(monkeypatch):
+    checks = []
     wrapper = type(connections["default"])
-    monkeypatch.setattr(wrapper, "is_usable", lambda _: asked.append(1) or True)
+    monkeypatch.setattr(wrapper, "is_usable", lambda _: checks.append(1) or True)
     monkeypatch.setattr(sessions, "IDLE", 1000)
-    first, second = drivers_of(write, write)
+    first, second = get_driver_connections(write, write)
     assert first is second
-    assert asked == []
+    assert checks == []
     monkeypatch.setattr(sessions, "IDLE", -1)
-    drivers_of(write, write)
-    assert asked == [1]
+    get_driver_connections(write, write)
+    assert checks == [1]
 
 
-# --- A thread without jobs
+# --- Idle threads
 
 
-class Quiet:
-    """A queue into which nothing comes for a moment."""
+class IdleQueue:
+    """A fake queue that stays empty until get() is called without a timeout."""
 
     def __init__(self, look):
         self.look, self.waits = look, []
@@ -401,27 +406,31 @@ class Quiet:
         return "job"
 
 
-def test_a_thread_without_jobs_closes_its_connections():
+def test_idle_thread_closes_its_connections():
     def work():
         assert run(write) == Succeeded("null")
-        queue = Quiet(lambda: sessions.driver_of(connections["default"]) is not None)
+        queue = IdleQueue(
+            lambda: sessions.driver_of(connections["default"]) is not None
+        )
         return next_job(queue), queue.waits
 
     assert in_worker(work) == ("job", [(True, True), (False, False)])
 
 
-def test_but_for_those_that_the_project_keeps(monkeypatch):
+def test_idle_thread_keeps_persistent_connections(monkeypatch):
     monkeypatch.setitem(connection.settings_dict, "CONN_MAX_AGE", None)
 
     def work():
         assert run(write) == Succeeded("null")
-        queue = Quiet(lambda: sessions.driver_of(connections["default"]) is not None)
+        queue = IdleQueue(
+            lambda: sessions.driver_of(connections["default"]) is not None
+        )
         return next_job(queue), queue.waits
 
     assert in_worker(work) == ("job", [(False, True)])
 
 
-def test_the_threads_of_a_worker_do_so(monkeypatch):
+def test_thread_pool_closes_idle_connections(monkeypatch):
     monkeypatch.setattr(sessions, "IDLE", 0)
     seen = []
 

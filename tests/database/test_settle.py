@@ -1,4 +1,4 @@
-"""Settle: what each outcome writes, and that nothing is written without the lease."""
+"""Tests for settle(), which records the outcome of a run only while the lease is held."""
 
 import datetime as dt
 import json
@@ -64,14 +64,14 @@ def settle(job, outcome):
     return settled
 
 
-def held(**options):
-    """A job that this worker holds."""
+def create_and_claim(**options):
+    """Create a job, claim it and return the claimed job."""
     JobFactory(**options)
     [job] = claim()
     return job
 
 
-def changed(before, after):
+def changed_columns(before, after):
     return {name: after[name] for name in after if after[name] != before[name]}
 
 
@@ -79,22 +79,22 @@ def changed(before, after):
 
 
 @each_outcome
-def test_the_last_words_of_progress_are_stored_with_the_outcome(outcome):
-    """What a run said after its last write; of others, what is stored stays."""
+def test_unstored_progress_is_saved_with_the_outcome(outcome):
+    """Progress reported since the last write is saved; other jobs keep their stored progress."""
     JobFactory.create_batch(4, progress=0)
     jobs = claim()
     for number, job in enumerate(jobs[:3], 1):
         job.unstored_progress = str(min(number, 2))
     Job.objects.filter(pk=jobs[2].id).update(rerun=True)
     settled = Job.objects.settle([(job, outcome) for job in jobs])
-    assert {one.verdict for one in settled} == {Verdict.WRITTEN}
+    assert {result.verdict for result in settled} == {Verdict.WRITTEN}
     assert [row(job)["progress"] for job in jobs] == [1, 2, None, 0]
 
 
 @each_outcome
-def test_lease_is_given_up(outcome):
-    """Whatever the outcome, token and lease end are gone and the token is remembered."""
-    job = held()
+def test_lease_is_cleared(outcome):
+    """Every outcome clears the token and the lease end, and saves the token as `last_token`."""
+    job = create_and_claim()
     settled = settle(job, outcome)
     assert settled == SettleResult(Verdict.WRITTEN, cancelled=outcome == Cancelled())
     after = row(job)
@@ -103,17 +103,22 @@ def test_lease_is_given_up(outcome):
     assert after["worker"] == job.worker
 
 
-LEASE = {"processing_token", "processing_until", "last_token"}
+LEASE_COLUMNS = {"processing_token", "processing_until", "last_token"}
 
 
 def test_succeeded():
-    """The result, one attempt and the end; recoveries and errors stay as a record."""
-    job = held(recoveries=2, errors=[ERROR])
+    """Success stores the result and counts an attempt, but keeps `recoveries` and `errors`."""
+    job = create_and_claim(recoveries=2, errors=[ERROR])
     before = row(job)
     settle(job, Succeeded('{"a":[1,2.5,null]}'))
     after = row(job)
-    changes = changed(before, after)
-    assert set(changes) == LEASE | {"status", "attempts", "result", "finished_at"}
+    changes = changed_columns(before, after)
+    assert set(changes) == LEASE_COLUMNS | {
+        "status",
+        "attempts",
+        "result",
+        "finished_at",
+    }
     assert after["status"] == Status.SUCCEEDED
     assert after["attempts"] == 1
     assert after["result"] == {"a": [1, 2.5, None]}
@@ -122,111 +127,128 @@ def test_succeeded():
 
 @pytest.mark.parametrize("text, value", [(None, None), ("null", None), ('"a"', "a")])
 def test_succeeded_without_a_result(text, value):
-    """None where the value is not kept; JSON's null reads the same."""
-    job = held()
+    """A result that isn't stored and a JSON null are both read as None."""
+    job = create_and_claim()
     settle(job, Succeeded(text))
     assert row(job)["result"] == value
     assert row(job)["status"] == Status.SUCCEEDED
 
 
 def test_failed():
-    """The error is the newest of the list, the attempt counts, the job has ended."""
-    job = held(errors=[{**ERROR, "message": "before"}])
+    """Failure appends the error, counts an attempt and finishes the job."""
+    job = create_and_claim(errors=[{**ERROR, "message": "before"}])
     before = row(job)
     settle(job, Failed(ERROR))
     after = row(job)
-    changes = changed(before, after)
-    assert set(changes) == LEASE | {"status", "attempts", "errors", "finished_at"}
+    changes = changed_columns(before, after)
+    assert set(changes) == LEASE_COLUMNS | {
+        "status",
+        "attempts",
+        "errors",
+        "finished_at",
+    }
     assert after["status"] == Status.FAILED
     assert [error["message"] for error in after["errors"]] == ["before", "as asked"]
 
 
 def test_retry_later():
-    """Back to pending, due after the delay by the database's clock, recoveries forgotten."""
-    job = held(recoveries=2)
+    """The job is pending again, delayed by the database's clock, with `recoveries` reset."""
+    job = create_and_claim(recoveries=2)
     before = row(job)
     settle(job, RetryLater(MINUTE, ERROR))
     after = row(job)
-    changes = changed(before, after)
-    assert set(changes) == LEASE | {
+    changes = changed_columns(before, after)
+    assert set(changes) == LEASE_COLUMNS | {
         *("status", "attempts", "errors", "run_at", "recoveries"),
     }
     assert after["status"] == Status.PENDING
     assert (after["attempts"], after["recoveries"]) == (1, 0)
     assert after["errors"] == [ERROR]
-    found = Job.objects.annotate(now=DatabaseNow()).get(pk=job.id)
-    assert MINUTE / 2 < found.run_at - found.now <= MINUTE
+    results = Job.objects.annotate(now=DatabaseNow()).get(pk=job.id)
+    assert MINUTE / 2 < results.run_at - results.now <= MINUTE
 
 
-@pytest.mark.parametrize("kind", [Failed, RetryLater])
-def test_uncounted(kind):
-    """Where no run took place no attempt is counted, but the error is kept."""
-    job = held(attempts=1)
-    terms = (MINUTE, ERROR) if kind is RetryLater else (ERROR,)
-    settle(job, kind(*terms, counted=False))
+@pytest.mark.parametrize("outcome_class", [Failed, RetryLater])
+def test_uncounted_outcome_keeps_error_but_not_attempt(outcome_class):
+    """`counted=False` is used when the task never ran."""
+    job = create_and_claim(attempts=1)
+    terms = (MINUTE, ERROR) if outcome_class is RetryLater else (ERROR,)
+    settle(job, outcome_class(*terms, counted=False))
     assert row(job)["attempts"] == 1
     assert row(job)["errors"] == [ERROR]
 
 
 def test_snoozed():
-    """Later, without an attempt and without an error."""
-    job = held(recoveries=1, attempts=1)
+    """Snoozing postpones the job without counting an attempt or recording an error."""
+    job = create_and_claim(recoveries=1, attempts=1)
     before = row(job)
     settle(job, Snoozed(MINUTE))
     after = row(job)
-    assert set(changed(before, after)) == LEASE | {"status", "run_at", "recoveries"}
+    assert set(changed_columns(before, after)) == LEASE_COLUMNS | {
+        "status",
+        "run_at",
+        "recoveries",
+    }
     assert after["status"] == Status.PENDING
     assert after["run_at"] > job.claimed_at + MINUTE / 2
 
 
 def test_cancelled():
-    """Ended because it was asked for; no attempt, no error."""
-    job = held()
+    """Cancelling finishes the job without counting an attempt or recording an error."""
+    job = create_and_claim()
     before = row(job)
     settle(job, Cancelled())
     after = row(job)
-    assert set(changed(before, after)) == LEASE | {"status", "finished_at"}
+    assert set(changed_columns(before, after)) == LEASE_COLUMNS | {
+        "status",
+        "finished_at",
+    }
     assert after["status"] == Status.CANCELLED
 
 
 def test_released():
-    """As if it had not been claimed: due at once, nothing counted."""
-    job = held(recoveries=1)
+    """Releasing makes the job claimable again immediately and counts nothing."""
+    job = create_and_claim(recoveries=1)
     before = row(job)
     settle(job, Released())
     after = row(job)
-    assert set(changed(before, after)) == LEASE | {"status", "started_at"}
+    assert set(changed_columns(before, after)) == LEASE_COLUMNS | {
+        "status",
+        "started_at",
+    }
     assert (after["status"], after["started_at"]) == (Status.PENDING, None)
     assert [again.id for again in claim()] == [job.id]
 
 
 def test_errors_are_capped(settings):
-    """The newest MAX_ERRORS are kept."""
+    """Only the newest MAX_ERRORS errors are kept."""
     settings.LEASEQUEUE = {"MAX_ERRORS": 3}
-    job = held(errors=[{**ERROR, "message": str(number)} for number in range(3)])
+    job = create_and_claim(
+        errors=[{**ERROR, "message": str(number)} for number in range(3)]
+    )
     settle(job, Failed(ERROR))
     messages = [error["message"] for error in row(job)["errors"]]
     assert messages == ["1", "2", "as asked"]
 
 
 def test_dedup_id_is_never_written():
-    """It is released by the dispatch that next wants it: settle waits for no index entry."""
-    job = held(keyed=True)
-    with connection.execute_wrapper(_refuse("dedup_id", "UPDATE")):
+    """The next dispatch that needs the id releases it, so settle() never waits on its index."""
+    job = create_and_claim(keyed=True)
+    with connection.execute_wrapper(_forbid_column("dedup_id", "UPDATE")):
         settle(job, Succeeded())
     assert row(job)["dedup_id"] is not None
 
 
-def _refuse(word, start):
+def _forbid_column(column, statement_prefix):
     def wrapper(execute, sql, params, many, context):
-        assert not (sql.startswith(start) and word in sql), sql
+        assert not (sql.startswith(statement_prefix) and column in sql), sql
         return execute(sql, params, many, context)
 
     return wrapper
 
 
-def test_results_that_differ_go_in_one_update():
-    """Each its own, none of them another's, whatever they hold."""
+def test_different_results_are_written_in_one_update():
+    """Each job gets its own result, even with quotes, backslashes or placeholders in it."""
     texts = ['"a\'b %s"', "null", None, '{"a":[1]}', '"a\'b %s"', '"\\\\"']
     JobFactory.create_batch(len(texts))
     jobs = claim()
@@ -242,8 +264,8 @@ def test_results_that_differ_go_in_one_update():
         assert row(job)["result"] == expected
 
 
-def test_results_that_are_too_much_for_one_value(monkeypatch):
-    """PostgreSQL would refuse them as one JSON object."""
+def test_results_too_large_for_one_json_parameter(monkeypatch):
+    """PostgreSQL would reject the results if they were sent as a single JSON object."""
     monkeypatch.setattr(settles, "MAX_RESULTS_LENGTH", 5)
     texts = ['"one"', '"two"', '"three"']
     JobFactory.create_batch(len(texts))
@@ -257,8 +279,8 @@ def test_results_that_are_too_much_for_one_value(monkeypatch):
 
 
 @pytest.mark.parametrize("outcome", [Released(), Snoozed(MINUTE), Cancelled()])
-def test_outcomes_that_are_alike_go_in_one_update(outcome):
-    """A stop gives back all that was claimed ahead at once."""
+def test_identical_outcomes_are_written_in_one_update(outcome):
+    """For example, a stopping worker releases all its prefetched jobs together."""
     JobFactory.create_batch(5)
     with statements() as sent:
         Job.objects.settle([(job, outcome) for job in claim()])
@@ -269,19 +291,19 @@ def test_outcomes_that_are_alike_go_in_one_update(outcome):
 
 @pytest.mark.parametrize("length", [10_000, 900_000])
 def test_large_results(length):
-    """A result up to the limit goes in whole."""
-    job = held()
+    """A result within the size limit is stored without truncation."""
+    job = create_and_claim()
     settle(job, Succeeded(f'"{"x" * length}"'))
     assert len(row(job)["result"]) == length
 
 
-# --- What others asked of the job meanwhile
+# --- Rerun and cancel requests made during the run
 
 
 @each_outcome
-def test_rerun_comes_first(outcome):
-    """A dispatch asked for one more run: a new round, with the arguments that waited."""
-    job = held(attempts=1, max_attempts=3, recoveries=1)
+def test_requested_rerun_overrides_the_outcome(outcome):
+    """The job starts a new round with the arguments from `next_args` and `next_kwargs`."""
+    job = create_and_claim(attempts=1, max_attempts=3, recoveries=1)
     Job.objects.filter(pk=job.id).update(
         rerun=True, next_args=[8, 9], next_kwargs={"c": 1}
     )
@@ -301,8 +323,8 @@ def test_rerun_comes_first(outcome):
 
 
 def test_rerun_without_new_arguments():
-    """The next round then has those of the last."""
-    job = held(args=[1, 2], kwargs={})
+    """The next round reuses the arguments of the previous round."""
+    job = create_and_claim(args=[1, 2], kwargs={})
     Job.objects.filter(pk=job.id).update(rerun=True)
     settle(job, Failed(ERROR))
     after = row(job)
@@ -311,9 +333,9 @@ def test_rerun_without_new_arguments():
 
 
 @each_outcome
-def test_cancel_that_the_run_did_not_look_for(outcome):
+def test_cancel_request_that_the_task_ignored(outcome):
     """The job ends as cancelled, unless it has succeeded."""
-    job = held()
+    job = create_and_claim()
     Job.objects.filter(pk=job.id).update(cancel_requested_at=DatabaseNow())
     settled = settle(job, outcome)
     status = Status.SUCCEEDED if isinstance(outcome, Succeeded) else Status.CANCELLED
@@ -322,11 +344,11 @@ def test_cancel_that_the_run_did_not_look_for(outcome):
     assert row(job)["finished_at"] is not None
 
 
-# --- Several at once
+# --- Batches
 
 
-def test_group():
-    """One transaction for all; verdicts in the order of the jobs."""
+def test_batch_with_mixed_outcomes():
+    """One call settles all the jobs and returns the verdicts in the same order."""
     JobFactory.create_batch(5)
     jobs = claim()
     outcomes = [
@@ -336,8 +358,8 @@ def test_group():
         Succeeded("1"),
         Snoozed(MINUTE),
     ]
-    found = Job.objects.settle(list(zip(jobs, outcomes, strict=True)))
-    assert found == [SettleResult(Verdict.WRITTEN)] * 5
+    results = Job.objects.settle(list(zip(jobs, outcomes, strict=True)))
+    assert results == [SettleResult(Verdict.WRITTEN)] * 5
     rows = [row(job) for job in jobs]
     assert [values["result"] for values in rows] == [1, None, 2, 1, None]
     assert [values["status"] for values in rows] == [
@@ -346,7 +368,7 @@ def test_group():
 
 
 def test_equal_outcomes_share_one_update():
-    """A thousand no-ops that succeed cost one update, not a thousand."""
+    """Many jobs that succeed without a result need only one UPDATE."""
     JobFactory.create_batch(20)
     updates = []
 
@@ -362,46 +384,46 @@ def test_equal_outcomes_share_one_update():
     assert Job.objects.filter(status=Status.SUCCEEDED).count() == 20
 
 
-def test_lost_ones_do_not_spoil_the_others():
-    """In one group of outcomes each is judged by itself."""
+def test_lost_job_does_not_affect_the_rest_of_the_batch():
+    """Each outcome in a batch gets its own verdict."""
     JobFactory.create_batch(3)
     first, stolen, last = claim()
     Job.objects.filter(pk=stolen.id).update(processing_token=uuid.uuid4(), claims=2)
-    found = Job.objects.settle([(job, Succeeded()) for job in (first, stolen, last)])
-    assert [settled.verdict for settled in found] == [
+    results = Job.objects.settle([(job, Succeeded()) for job in (first, stolen, last)])
+    assert [settled.verdict for settled in results] == [
         *(Verdict.WRITTEN, Verdict.LOST, Verdict.WRITTEN),
     ]
     assert row(stolen)["status"] == Status.RUNNING
 
 
-def test_a_token_of_the_group_is_not_every_jobs():
-    """The worker that lost a job has it again, beside another: the first run writes nothing.
+def test_each_job_in_a_batch_is_matched_with_its_own_token():
+    """A stale run writes nothing after its worker has reclaimed the job together with another.
 
-    Fails with an update that looks for the ids and the tokens of the group.
+    This test fails if the UPDATE filters on `id IN (...) AND processing_token IN
+    (...)`.
     """
-    late = held()
+    late = create_and_claim()
     Job.objects.filter(pk=late.id).update(processing_until=DatabaseNow(-1))
     JobFactory()
     again = {job.id: job for job in claim()}
     other = again.pop(max(again))
-    found = Job.objects.settle([(late, Succeeded("1")), (other, Succeeded("2"))])
-    assert [settled.verdict for settled in found] == [Verdict.LOST, Verdict.WRITTEN]
+    results = Job.objects.settle([(late, Succeeded("1")), (other, Succeeded("2"))])
+    assert [settled.verdict for settled in results] == [Verdict.LOST, Verdict.WRITTEN]
     assert row(late)["status"] == Status.RUNNING
     assert settle(again[late.id], Succeeded("3")).verdict is Verdict.WRITTEN
     assert row(late)["result"] == 3
 
 
 def test_jobs_of_several_claims_and_queues(settings):
-    """Each is guarded by its own token and its own queue's buffer."""
+    """Each job is checked against its own token and the safety buffer of its own queue."""
     settings.LEASEQUEUE = {"QUEUES": {"bold": {"SAFETY_BUFFER": 0}}}
-    usual, bold = held(queue="x"), held(queue="bold")
+    usual, bold = create_and_claim(queue="x"), create_and_claim(queue="bold")
     Job.objects.update(processing_until=DatabaseNow(29))
-    found = Job.objects.settle([(usual, Succeeded()), (bold, Succeeded())])
-    assert [settled.verdict for settled in found] == [Verdict.LOST, Verdict.WRITTEN]
+    results = Job.objects.settle([(usual, Succeeded()), (bold, Succeeded())])
+    assert [settled.verdict for settled in results] == [Verdict.LOST, Verdict.WRITTEN]
 
 
-def test_nothing():
-    """An empty list is no error."""
+def test_empty_batch():
     assert Job.objects.settle([]) == []
 
 
@@ -409,11 +431,11 @@ def test_nothing():
 
 
 @each_outcome
-@pytest.mark.parametrize("left", [-5, 29])
-def test_past_or_within_the_buffer(outcome, left):
-    """Once no more than the safety buffer is left, the outcome is refused."""
-    job = held()
-    Job.objects.filter(pk=job.id).update(processing_until=DatabaseNow(left))
+@pytest.mark.parametrize("seconds_left", [-5, 29])
+def test_lease_expired_or_within_safety_buffer(outcome, seconds_left):
+    """The outcome is refused once the remaining lease is no longer than the safety buffer."""
+    job = create_and_claim()
+    Job.objects.filter(pk=job.id).update(processing_until=DatabaseNow(seconds_left))
     before = row(job)
     settled = settle(job, outcome)
     assert (settled.verdict, settled.holder) == (Verdict.LOST, job.worker)
@@ -422,9 +444,9 @@ def test_past_or_within_the_buffer(outcome, left):
 
 
 @each_outcome
-def test_claimed_by_another(outcome):
+def test_job_claimed_by_another_worker(outcome):
     """The late worker changes nothing and learns who holds the job now."""
-    job = held()
+    job = create_and_claim()
     Job.objects.filter(pk=job.id).update(processing_until=DatabaseNow(-1))
     [again] = claim()
     Job.objects.filter(pk=job.id).update(worker="host:2")
@@ -437,9 +459,9 @@ def test_claimed_by_another(outcome):
 
 
 @pytest.mark.parametrize("status", ["succeeded", "failed", "cancelled"])
-def test_ended_by_another(status):
-    """An outcome that comes after another's changes nothing: one per job and round."""
-    job = held()
+def test_job_finished_by_another_worker(status):
+    """Only the first final outcome of a job's round is recorded."""
+    job = create_and_claim()
     Job.objects.filter(pk=job.id).update(
         status=status,
         processing_token=None,
@@ -453,9 +475,9 @@ def test_ended_by_another(status):
     assert row(job) == before
 
 
-def test_given_back():
-    """Released by its supervisor: pending again, so the late outcome is refused."""
-    job = held()
+def test_job_released_before_settle():
+    """The supervisor has released the job, so the late outcome is refused."""
+    job = create_and_claim()
     Job.objects.release(job.token)
     before = row(job)
     settled = settle(job, Succeeded())
@@ -465,9 +487,9 @@ def test_given_back():
 
 
 @each_outcome
-def test_088_a_removed_row_comes_not_back(outcome):
-    """The job was deleted while it ran: lost, no error, no new row."""
-    job = held()
+def test_deleted_job_is_not_recreated(outcome):
+    """A job that was deleted while running gets the verdict LOST, without an exception."""
+    job = create_and_claim()
     Job.objects.all().delete()
     assert settle(job, outcome) == SettleResult(
         Verdict.LOST, None, "its row was removed"
@@ -476,7 +498,7 @@ def test_088_a_removed_row_comes_not_back(outcome):
 
 
 def test_lease_ends_between_lock_and_update(monkeypatch):
-    """The update counts its rows; if one is missing the group is judged anew."""
+    """If the UPDATE matches too few rows, the batch is rolled back and checked again."""
     outcome = Released()
     JobFactory.create_batch(2)
     late, kept = claim()
@@ -491,15 +513,15 @@ def test_lease_ends_between_lock_and_update(monkeypatch):
         return taken
 
     monkeypatch.setattr(db, "lock_available", take)
-    found = Job.objects.settle([(late, outcome), (kept, outcome)])
-    # The patch's own write was undone with the first pass.
-    assert [settled.verdict for settled in found] == [Verdict.WRITTEN] * 2
+    results = Job.objects.settle([(late, outcome), (kept, outcome)])
+    # The rollback of the first pass also undid the test's change to the lease.
+    assert [settled.verdict for settled in results] == [Verdict.WRITTEN] * 2
     assert len(passes) == 2
 
 
 @pytest.mark.skipif("connection.vendor != 'mysql'", reason="one statement does both")
 def test_lease_of_a_success_ends_between_lock_and_update():
-    """The same where a plain success is locked first and then written."""
+    """The batch is also checked again on MySQL, where a success is locked and then updated."""
     JobFactory.create_batch(2)
     late, kept = claim()
     locks = []
@@ -513,19 +535,19 @@ def test_lease_of_a_success_ends_between_lock_and_update():
         return answer
 
     with connection.execute_wrapper(wrapper):
-        found = Job.objects.settle([(late, Succeeded()), (kept, Succeeded())])
-    # The patch's own write was undone with the first pass.
-    assert [settled.verdict for settled in found] == [Verdict.WRITTEN] * 2
+        results = Job.objects.settle([(late, Succeeded()), (kept, Succeeded())])
+    # The rollback of the first pass also undid the test's change to the lease.
+    assert [settled.verdict for settled in results] == [Verdict.WRITTEN] * 2
     assert len(locks) == 2
 
 
-# --- Trouble
+# --- Retries and database errors
 
 
 @each_outcome
-def test_own_write_is_recognised(outcome):
-    """A settle whose answer was lost is asked again: written, and written once."""
-    job = held()
+def test_repeated_settle_is_idempotent(outcome):
+    """A retry after a lost response reports WRITTEN and doesn't write again."""
+    job = create_and_claim()
     settle(job, outcome)
     before = row(job)
     settled = settle(job, outcome)
@@ -533,23 +555,27 @@ def test_own_write_is_recognised(outcome):
     assert row(job) == before
 
 
-@pytest.mark.parametrize("asked", [True, False], ids=["while it ran", "afterwards"])
+@pytest.mark.parametrize(
+    "cancel_requested", [True, False], ids=["while it ran", "afterwards"]
+)
 @pytest.mark.parametrize("outcome", [RetryLater(MINUTE, ERROR), Snoozed(MINUTE)])
-def test_own_write_is_told_from_a_later_cancel(outcome, asked):
-    job = held()
+def test_repeated_settle_distinguishes_a_later_cancel(outcome, cancel_requested):
+    job = create_and_claim()
     jobs = Job.objects.filter(pk=job.id)
-    if asked:
+    if cancel_requested:
         jobs.update(cancel_requested_at=DatabaseNow())
     settle(job, outcome)
     jobs.cancel()
     assert row(job)["status"] == Status.CANCELLED
-    assert settle(job, outcome) == SettleResult(Verdict.WRITTEN, cancelled=asked)
+    assert settle(job, outcome) == SettleResult(
+        Verdict.WRITTEN, cancelled=cancel_requested
+    )
 
 
 @pytest.mark.parametrize("outcome", [RetryLater(dt.timedelta(0), ERROR), Released()])
-def test_own_write_is_recognised_after_another_claim(outcome):
-    """Also where it sent the job back to pending and another worker has claimed it since."""
-    job = held()
+def test_repeated_settle_is_recognized_after_another_claim(outcome):
+    """The first settle made the job pending, and another worker has claimed it since."""
+    job = create_and_claim()
     settle(job, outcome)
     [again] = claim()
     before = row(job)
@@ -560,9 +586,9 @@ def test_own_write_is_recognised_after_another_claim(outcome):
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("error", [deadlock, lock_wait])
-def test_004_the_closing_write_deadlocks(error):
-    """It is tried again in its own transaction: the work was done once and is not redone."""
-    job = held()
+def test_settle_is_retried_after_lock_error(error):
+    """Only the settle's transaction is retried; the task doesn't run again."""
+    job = create_and_claim()
     Effect.objects.create(name="counted")
     with failing(error(), times=2, match="finished_at") as refused:
         assert settle(job, Succeeded()).verdict is Verdict.WRITTEN
@@ -574,10 +600,10 @@ def test_004_the_closing_write_deadlocks(error):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_004_trouble_that_stays_is_raised(monkeypatch):
-    """The settler hears of it and keeps the outcome; the row still is the worker's."""
+def test_persistent_error_is_raised(monkeypatch):
+    """The caller gets the error and can retry later, because the worker still holds the job."""
     monkeypatch.setattr(settle_module, "RERUN_FOR", 0.3)
-    job = held()
+    job = create_and_claim()
     before = row(job)
     always = failing(deadlock(), times=10**6, match="finished_at")
     with time_of_reruns(), always as refused, pytest.raises(DatabaseError):
@@ -588,34 +614,36 @@ def test_004_trouble_that_stays_is_raised(monkeypatch):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_each_outcome_whole_or_not_at_all():
-    """The process may end before any of a group's statements: each job has its outcome or
-    is as it was, and the next settle writes what is missing, and nothing twice."""
+def test_each_outcome_is_written_atomically():
+    """A crash before any statement of a batch leaves each job either settled or unchanged.
+
+    The next settle() writes the missing outcomes and doesn't write any twice.
+    """
     JobFactory.create_batch(3)
     outcomes = [Succeeded("1"), Failed(ERROR), Snoozed(MINUTE)]
     pairs = list(zip(claim(), outcomes, strict=True))
     before = table()
     states = []
-    for passed in range(100):
+    for allowed_statements in range(100):
         try:
-            with ending_after(passed):
-                found = Job.objects.settle(pairs)
+            with ending_after(allowed_statements):
+                results = Job.objects.settle(pairs)
             break
         except DatabaseError:
             states.append(
                 {pk for pk, values in table().items() if values != before[pk]}
             )
-    # The success first, the others together.
-    whole = [set(), {pairs[0][0].id}, {job.id for job, _ in pairs}]
-    assert all(written in whole for written in states)
+    # The success is written first, and then the other outcomes in one transaction.
+    valid_states = [set(), {pairs[0][0].id}, {job.id for job, _ in pairs}]
+    assert all(written in valid_states for written in states)
     assert len(states) >= 4
-    assert [settled.verdict for settled in found] == [Verdict.WRITTEN] * 3
+    assert [settled.verdict for settled in results] == [Verdict.WRITTEN] * 3
     assert [row(job)["attempts"] for job, _ in pairs] == [1, 1, 0]
 
 
 def test_inside_a_transaction():
-    """As atomic=True does it: the outcome commits with the task's own writes, or neither."""
-    job = held()
+    """The outcome rolls back with the enclosing transaction, as `atomic=True` requires."""
+    job = create_and_claim()
     before = row(job)
     with pytest.raises(ZeroDivisionError), db.write_transaction(Job.objects.all()):
         assert settle(job, Succeeded()).verdict is Verdict.WRITTEN
@@ -625,7 +653,7 @@ def test_inside_a_transaction():
 
 @pytest.mark.django_db(databases=["default", "other"])
 def test_other_database():
-    """`using(alias)` settles there."""
+    """`using(alias)` settles the job on that database."""
     JobFactory(using="other")
     [job] = claim(using="other")
     assert settle(job, Succeeded()).verdict is Verdict.LOST
@@ -635,7 +663,7 @@ def test_other_database():
 
 
 @pytest.mark.parametrize("lost", [0, 1])
-def test_a_large_group_tells_which_successes_were_written(lost):
+def test_large_batch_reports_which_successes_were_written(lost):
     Job.objects.dispatch_many(add.spec(number, 0) for number in range(60))
     jobs = claim(60)
     Job.objects.release(jobs[0].token, [job.id for job in jobs[:lost]])
@@ -645,8 +673,8 @@ def test_a_large_group_tells_which_successes_were_written(lost):
     assert Job.objects.filter(status=Status.SUCCEEDED, attempts=1).count() == 60 - lost
 
 
-def test_the_largest_group_fits_one_statement():
-    """Results, progress and times of their own make the most parameters."""
+def test_largest_batch_fits_in_one_statement():
+    """A distinct result, progress and duration for each job gives the most query parameters."""
     count = settler._LARGEST_GROUP
     Job.objects.dispatch_many(add.spec(number, 0) for number in range(count))
     jobs = claim(count)

@@ -1,4 +1,6 @@
-"""An age of 0: the row goes in the transaction that records the outcome, under its guard."""
+"""Tests for a retention of 0: settle() deletes the finished job, but only while the
+lease is held.
+"""
 
 import contextlib
 import uuid
@@ -33,9 +35,9 @@ def keep_nothing(settings):
     settings.LEASEQUEUE = {"RETENTION": 0}
 
 
-def held(**fields):
+def create_and_claim(**fields):
     job = JobFactory(**{"task": tasks.add.name, **fields})
-    return next(one for one in claim() if one.id == job.pk)
+    return next(claimed_job for claimed_job in claim() if claimed_job.id == job.pk)
 
 
 def settle(*pairs):
@@ -47,8 +49,8 @@ def settle(*pairs):
     [(Succeeded("3"), WRITTEN), (Failed(ERROR), WRITTEN), (Cancelled(), CANCELLED)],
     ids=str,
 )
-def test_what_has_ended_leaves_no_row(outcome, verdict):
-    job = held()
+def test_finished_job_is_deleted(outcome, verdict):
+    job = create_and_claim()
     with guarded():
         assert settle((job, outcome)) == [verdict]
     assert row(job) is None
@@ -57,29 +59,28 @@ def test_what_has_ended_leaves_no_row(outcome, verdict):
 @pytest.mark.parametrize(
     "outcome", [RetryLater(60, ERROR), Snoozed(60), Released()], ids=str
 )
-def test_what_has_not_ended_stays(outcome):
-    job = held()
+def test_unfinished_job_is_kept(outcome):
+    job = create_and_claim()
     assert settle((job, outcome)) == [WRITTEN]
     assert row(job)["status"] == "pending"
 
 
-def test_another_run_that_was_asked_for_comes_first():
-    job = held()
+def test_job_with_requested_rerun_is_kept():
+    job = create_and_claim()
     Job.objects.filter(pk=job.id).update(rerun=True)
     assert settle((job, Succeeded("3"))) == [WRITTEN]
     assert row(job)["status"] == "pending"
 
 
-def test_a_cancel_that_was_asked_for_ends_a_retry():
-    job = held()
+def test_cancel_request_turns_retry_into_deletion():
+    job = create_and_claim()
     Job.objects.filter(pk=job.id).update(cancel_requested_at=DatabaseNow())
     assert settle((job, RetryLater(60, ERROR))) == [CANCELLED]
     assert row(job) is None
 
 
-def test_only_under_the_guard():
-    """A worker that lost its lease removes nothing."""
-    late, stolen = held(), held()
+def test_worker_that_lost_its_lease_deletes_nothing():
+    late, stolen = create_and_claim(), create_and_claim()
     Job.objects.filter(pk=late.id).update(processing_until=DatabaseNow(10))
     Job.objects.filter(pk=stolen.id).update(processing_token=uuid.uuid4())
     before = table()
@@ -88,23 +89,23 @@ def test_only_under_the_guard():
     assert table() == before
 
 
-def test_in_a_group_each_by_its_own_rule(settings):
-    """Task, then queue, then project; alike outcomes of different tasks, too."""
+def test_each_job_in_a_batch_uses_its_own_retention(settings):
+    """The task's retention overrides the queue's, which overrides the project's."""
     settings.LEASEQUEUE = {
         "RETENTION": {"failed": 0},
         "QUEUES": {"brief": {"RETENTION": 0}},
     }
 
     def mine():
-        """A task."""
+        """Do nothing."""
 
     with temporary_task(mine, name="tests.mine", retention=None):
         jobs = {
-            (task, queue): held(task=task, queue=queue)
+            (task, queue): create_and_claim(task=task, queue=queue)
             for task in ("tests.mine", "tests.tasks.add")
             for queue in ("brief", "other")
         }
-        last = held()
+        last = create_and_claim()
         verdicts = settle(
             *((job, Succeeded("3")) for job in jobs.values()), (last, Failed(ERROR))
         )
@@ -115,8 +116,8 @@ def test_in_a_group_each_by_its_own_rule(settings):
     assert all(values["status"] == "succeeded" for values in table().values())
 
 
-def test_a_task_that_is_not_known_here_may_have_rules_of_its_own():
-    job = held(task="shop.tasks.elsewhere")
+def test_unknown_task_is_kept_as_its_retention_is_unknown():
+    job = create_and_claim(task="shop.tasks.elsewhere")
     assert settle((job, Succeeded("3"))) == [WRITTEN]
     assert row(job)["status"] == "succeeded"
 
@@ -124,8 +125,8 @@ def test_a_task_that_is_not_known_here_may_have_rules_of_its_own():
 # --- Dedup ids
 
 
-def test_a_row_stays_while_its_window_lasts():
-    job = held(dedup_id="a", dedup_until=DatabaseNow(600))
+def test_job_is_kept_during_its_dedup_window():
+    job = create_and_claim(dedup_id="a", dedup_until=DatabaseNow(600))
     assert settle((job, Succeeded("3"))) == [WRITTEN]
     assert row(job)["status"] == "succeeded"
 
@@ -135,31 +136,31 @@ def test_a_row_stays_while_its_window_lasts():
     [{"dedup_hold": "finished"}, {"dedup_hold": "removed"}, {"dedup_until": -1}],
     ids=str,
 )
-def test_an_id_without_a_window_goes_along(rules):
-    """But on InnoDB, where that could wait for others, it is left to prune."""
+def test_job_with_dedup_id_but_no_active_window_is_deleted(rules):
+    """On InnoDB the DELETE could wait for other transactions, so prune() deletes the job."""
     if "dedup_until" in rules:
         rules = {"dedup_until": DatabaseNow(-1)}
-    job = held(dedup_id="a", **rules)
+    job = create_and_claim(dedup_id="a", **rules)
     assert settle((job, Succeeded("3"))) == [WRITTEN]
-    left = row(job)
-    assert (left is None) is (connection.vendor != "mysql")
-    assert left is None or left["status"] == "succeeded"
+    remaining_row = row(job)
+    assert (remaining_row is None) is (connection.vendor != "mysql")
+    assert remaining_row is None or remaining_row["status"] == "succeeded"
     Job.objects.prune()
     assert table() == {}
 
 
-def test_one_that_has_given_its_id_away_goes():
-    job = held(released_dedup_id="a", dedup_until=DatabaseNow(600))
+def test_job_with_released_dedup_id_is_deleted():
+    job = create_and_claim(released_dedup_id="a", dedup_until=DatabaseNow(600))
     settle((job, Succeeded("3")))
     assert row(job) is None
 
 
-# --- The answer that never came
+# --- Lost responses
 
 
 @contextlib.contextmanager
-def losing_the_answer(monkeypatch):
-    """Let a settle commit and the connection break before it hears of it."""
+def losing_the_commit_response(monkeypatch):
+    """Simulate a connection that breaks after settle() commits but before it gets the response."""
     real = db.write_transaction
 
     @contextlib.contextmanager
@@ -174,22 +175,22 @@ def losing_the_answer(monkeypatch):
             yield
 
 
-def test_an_answer_that_was_lost(monkeypatch):
-    """A settle recognises its own removal, as long as the lease lasts, and no other."""
-    job = held()
-    with losing_the_answer(monkeypatch):
+def test_repeated_settle_after_lost_response(monkeypatch):
+    """A retry recognizes its own deletion while the lease lasts, but not a deletion by others."""
+    job = create_and_claim()
+    with losing_the_commit_response(monkeypatch):
         settle((job, Succeeded("3")))
     assert row(job) is None
     assert settle((job, Succeeded("3"))) == [WRITTEN]
-    asked = held()
-    Job.objects.filter(pk=asked.id).update(cancel_requested_at=DatabaseNow())
-    retry = asked, RetryLater(60, ERROR)
-    with losing_the_answer(monkeypatch):
+    cancelled_job = create_and_claim()
+    Job.objects.filter(pk=cancelled_job.id).update(cancel_requested_at=DatabaseNow())
+    retry = cancelled_job, RetryLater(60, ERROR)
+    with losing_the_commit_response(monkeypatch):
         settle(retry)
     assert settle(retry) == [CANCELLED]
-    removed_by_hand = held()
-    Job.objects.filter(pk=removed_by_hand.id).delete()
-    [settled] = settle((removed_by_hand, Succeeded("3")))
+    manually_deleted = create_and_claim()
+    Job.objects.filter(pk=manually_deleted.id).delete()
+    [settled] = settle((manually_deleted, Succeeded("3")))
     assert settled.verdict is Verdict.LOST
     job.renewed_at -= 280
     [settled] = settle((job, Succeeded("3")))

@@ -1,4 +1,4 @@
-"""A run neither writes nor reads the row of another job with its id, as after a failover."""
+"""Tests that a run never reads or writes another job that reuses its id, as after a failover."""
 
 import threading
 from datetime import timedelta
@@ -55,8 +55,10 @@ def reuse_id(pk, **columns):
     return JobFactory(**{"id": pk, "nonce": 2, **columns})
 
 
-def lost_and_new(neighbours=1):
-    """Return a lost run, the run of the job that has its id now, and others of that claim."""
+def create_lost_and_new_runs(neighbours=1):
+    """Return a lost run, the run of the job that reuses its id, and the other runs of
+    that claim.
+    """
     JobFactory(nonce=1)
     [lost] = claim()
     reuse_id(lost.id)
@@ -72,9 +74,11 @@ def verdicts(pairs):
 
 @each_outcome
 @pytest.mark.parametrize("retention", [3600, 0])
-def test_a_neighbours_token_does_not_admit_a_lost_outcome(outcome, retention, settings):
+def test_token_of_another_job_does_not_validate_lost_outcome(
+    outcome, retention, settings
+):
     settings.LEASEQUEUE = {"RETENTION": retention}
-    lost, new, [other] = lost_and_new()
+    lost, new, [other] = create_lost_and_new_runs()
     before = row(new)
     refused, written = Job.objects.settle([(lost, outcome), (other, outcome)])
     assert (refused.verdict, written.verdict) == (Verdict.LOST, Verdict.WRITTEN)
@@ -82,11 +86,11 @@ def test_a_neighbours_token_does_not_admit_a_lost_outcome(outcome, retention, se
     assert row(new) == before
 
 
-def test_nor_do_the_tokens_of_many_neighbours():
-    lost, new, others = lost_and_new(60)
+def test_tokens_of_a_large_batch_do_not_validate_lost_outcome():
+    lost, new, others = create_lost_and_new_runs(60)
     before = row(new)
-    found = verdicts([(job, Succeeded(str(job.id))) for job in (lost, *others)])
-    assert found == [Verdict.LOST] + [Verdict.WRITTEN] * 60
+    results = verdicts([(job, Succeeded(str(job.id))) for job in (lost, *others)])
+    assert results == [Verdict.LOST] + [Verdict.WRITTEN] * 60
     assert row(new) == before
 
 
@@ -95,29 +99,31 @@ def test_successes_of_interleaved_claims_are_written_by_one_update():
         JobFactory(priority=priority)
     jobs = [*claim(2), *claim(2), *claim(3)]
     with mock.patch.object(settle, "_settle_others", side_effect=AssertionError):
-        found = verdicts([(job, Succeeded(str(job.id))) for job in jobs])
-    assert found == [Verdict.WRITTEN] * 7
+        results = verdicts([(job, Succeeded(str(job.id))) for job in jobs])
+    assert results == [Verdict.WRITTEN] * 7
     assert all(row(job)["result"] == job.id for job in jobs)
 
 
 @each_outcome
 @pytest.mark.parametrize(
-    "own", [Succeeded('"new"'), Failed(ERROR)], ids=["ok", "fails"]
+    "new_outcome", [Succeeded('"new"'), Failed(ERROR)], ids=["ok", "fails"]
 )
 @pytest.mark.parametrize("order", [1, -1])
-def test_both_runs_end_in_one_group(outcome, own, order):
-    lost, new, _ = lost_and_new(0)
-    pairs = [(lost, outcome), (new, own)][::order]
-    # The second time as after a lost answer.
+def test_both_runs_are_settled_in_one_batch(outcome, new_outcome, order):
+    lost, new, _ = create_lost_and_new_runs(0)
+    pairs = [(lost, outcome), (new, new_outcome)][::order]
+    # The second call simulates a retry after a lost response.
     for _ in range(2):
         assert verdicts(pairs)[::order] == [Verdict.LOST, Verdict.WRITTEN]
-    ended = ("failed", None) if isinstance(own, Failed) else ("succeeded", "new")
+    ended = (
+        ("failed", None) if isinstance(new_outcome, Failed) else ("succeeded", "new")
+    )
     after = row(new)
     assert (after["status"], after["result"], after["attempts"]) == (*ended, 1)
 
 
-def test_a_lost_run_does_not_touch_the_steps_progress_or_lease_of_the_new_job():
-    lost, new, _ = lost_and_new()
+def test_lost_run_cannot_touch_steps_progress_or_lease_of_new_job():
+    lost, new, _ = create_lost_and_new_runs()
     jobs = Job.objects.all()
     assert steps.step_names(jobs, new) == set()
     jobs.record_step(new, "charge", '"ch_new"', 0.1, first=True)
@@ -139,7 +145,7 @@ def test_a_lost_run_does_not_touch_the_steps_progress_or_lease_of_the_new_job():
 
 @pytest.mark.parametrize("state", ["succeeded", "failed", "scheduled", None])
 def test_a_run_does_not_read_the_predecessors_of_the_new_job(state, monkeypatch):
-    """The failover comes at the worst moment: right before the read."""
+    """The failover happens at the worst moment, just before the predecessors are read."""
     Job.objects.dispatch_many(chain(add.spec(1, 2), add.spec(3, 4)))
     Job.objects.settle([(claim()[0], Succeeded("3"))])
     Job.objects.start_after_groups()
@@ -171,8 +177,8 @@ def test_callbacks_of_a_killed_run_do_not_get_the_new_job(nonce):
     assert read_killed(killed, "default") is None
 
 
-def test_a_death_does_not_count_for_a_new_job_that_had_not_started():
-    lost, new, _ = lost_and_new(0)
+def test_process_death_does_not_count_for_unstarted_new_job():
+    lost, new, _ = create_lost_and_new_runs(0)
     holdings = [
         Holding(job.token, "child", 0, {job.id: Term(300, 30, job.renewed_at)})
         for job in (lost, new)
@@ -184,13 +190,13 @@ def test_a_death_does_not_count_for_a_new_job_that_had_not_started():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_one_process_keeps_both_runs_apart():
+def test_one_process_distinguishes_both_runs():
     seen, go, working = {}, threading.Event(), Working(threads=2)
 
-    def work(context, who):
-        seen[who] = context
+    def work(context, label):
+        seen[label] = context
         go.wait(DEADLINE)
-        return who
+        return label
 
     with temporary_task(work, name="tests.work", takes_context=True) as task:
         task.dispatch("lost")
@@ -203,7 +209,8 @@ def test_one_process_keeps_both_runs_apart():
             working.running.cancel(token, ids)
         working.running.lose(lost.token, [lost.id], "as the test asked")
         flags = {
-            who: (one.lease_lost, one.cancel_requested) for who, one in seen.items()
+            label: (run_context.lease_lost, run_context.cancel_requested)
+            for label, run_context in seen.items()
         }
         go.set()
         eventually(lambda: not working.running)

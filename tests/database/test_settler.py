@@ -1,4 +1,4 @@
-"""worker.settler and worker.writer: outcomes find their way into their rows, in groups."""
+"""Tests for the Settler thread, which writes the outcomes of runs to the database in batches."""
 
 import logging
 from datetime import timedelta
@@ -41,76 +41,79 @@ ERROR = {
 }
 
 
-class Settling:
-    """A settler, and the words that its outcomes left with, by job."""
+class SettlerHarness:
+    """A Settler wrapper that records the reported outcome label of each job."""
 
     def __init__(self):
-        self.words = {}
+        self.labels = {}
         self.has_backlog = False
         self.settler = Settler("default", self.settled, lambda: self.has_backlog)
 
     def settled(self, done):
-        self.words |= {run.job.id: word for run, word in done}
+        self.labels |= {run.job.id: label for run, label in done}
 
     def put(self, run, outcome):
         self.settler.put(run, outcome)
 
-    def word(self, run):
-        return eventually(lambda: self.words.get(run.job.id))
+    def wait_for_label(self, run):
+        return eventually(lambda: self.labels.get(run.job.id))
 
 
 @pytest.fixture
 def settling():
-    settling = Settling()
+    settling = SettlerHarness()
     yield settling
     settling.settler.close(60)
 
 
 @pytest.fixture
 def run():
-    return runs(1)[0]
+    return create_runs(1)[0]
 
 
 @pytest.fixture
-def lines(caplog):
+def log_lines(caplog):
     caplog.set_level(logging.INFO, "django_leasequeue.worker")
     return lambda: [(r.levelname, r.getMessage()) for r in caplog.records]
 
 
-def runs(number):
-    """Return runs of so many new jobs that this process has claimed."""
+def create_runs(number):
+    """Create and claim `number` jobs, and return a Run for each."""
     for _ in range(number):
         JobFactory(queue="default")
     return [Run(job, None, context_of(job)) for job in claim()]
 
 
 @pytest.fixture
-def refuse(monkeypatch):
-    """refuse(error, when): settle raises for groups for which when(pairs) is true."""
+def fail_settle(monkeypatch):
+    """Return a function `(error, when)` that makes settle() raise if `when(pairs)` is true.
+
+    That function returns a list that collects the batch size of every settle() call.
+    """
     real = QUERYSET.settle
-    asked = []
+    batch_sizes = []
 
     def start(error, when):
         def settle(self, pairs):
-            asked.append(len(pairs))
+            batch_sizes.append(len(pairs))
             if when(pairs):
                 raise error() if callable(error) else error
             return real(self, pairs)
 
         monkeypatch.setattr(QUERYSET, "settle", settle)
-        return asked
+        return batch_sizes
 
     return start
 
 
-def times(number):
-    """Return a `when` that is true so many times."""
-    left = [True] * number
-    return lambda pairs: left.pop() if left else False
+def first_calls(number):
+    """Return a predicate that is true for its first `number` calls."""
+    remaining = [True] * number
+    return lambda pairs: remaining.pop() if remaining else False
 
 
 @pytest.mark.parametrize(
-    ("outcome", "word", "status"),
+    ("outcome", "label", "status"),
     [
         (Succeeded("3"), "succeeded", Status.SUCCEEDED),
         (Failed(ERROR), "failed", Status.FAILED),
@@ -119,16 +122,16 @@ def times(number):
         (Released(), "given back", Status.PENDING),
     ],
 )
-def test_each_outcome_is_stored_told_and_counted(
-    settling, run, caplog, outcome, word, status
+def test_each_outcome_is_stored_logged_and_counted(
+    settling, run, caplog, outcome, label, status
 ):
     caplog.set_level(logging.INFO, "django_leasequeue.worker")
     settling.put(run, outcome)
-    assert settling.word(run) == word
+    assert settling.wait_for_label(run) == label
     assert row(run.job)["status"] == status
     [record] = caplog.records
-    assert word in record.getMessage()
-    assert (record.job_id, record.outcome) == (run.job.id, word)
+    assert label in record.getMessage()
+    assert (record.job_id, record.outcome) == (run.job.id, label)
     assert (record.task, record.queue, record.worker) == (
         "tests.tasks.add",
         "default",
@@ -136,53 +139,55 @@ def test_each_outcome_is_stored_told_and_counted(
     )
     if isinstance(outcome, Failed | RetryLater):
         assert "builtins.ValueError: as asked" in record.getMessage()
-        # The line of a failure comes with it.
+        # A final failure is logged with its traceback, so only a retry points to `jobs show`.
         where = f"(traceback: manage.py jobs show {run.job.id})"
         is_retried = isinstance(outcome, RetryLater)
         assert record.getMessage().endswith(where) is is_retried
         assert row(run.job)["errors"][-1]["traceback"]
 
 
-def test_what_ends_while_a_write_is_in_flight_goes_into_the_next(settling, refuse):
-    asked = refuse(None, lambda pairs: False)
-    first, *others = runs(5)
+def test_outcomes_queued_during_a_write_form_the_next_batch(settling, fail_settle):
+    batch_sizes = fail_settle(None, lambda pairs: False)
+    first, *others = create_runs(5)
     with paused(QUERYSET, "settle") as flight:
         settling.put(first, Succeeded())
         flight.wait()
         for run in others:
             settling.put(run, Succeeded())
     for run in (first, *others):
-        assert settling.word(run) == "succeeded"
-    assert asked == [1, 4]
+        assert settling.wait_for_label(run) == "succeeded"
+    assert batch_sizes == [1, 4]
 
 
-def test_one_bad_outcome_costs_its_group_nothing(settling, refuse, lines):
-    good, bad, also_good = runs(3)
+def test_rejected_outcome_does_not_affect_the_rest_of_its_batch(
+    settling, fail_settle, log_lines
+):
+    good, bad, also_good = create_runs(3)
 
     def has_bad(pairs):
         return any(job is bad.job and outcome.result for job, outcome in pairs)
 
-    asked = refuse(DataError("refused"), has_bad)
+    batch_sizes = fail_settle(DataError("refused"), has_bad)
     with paused(QUERYSET, "settle") as flight:
-        settling.put(runs(1)[0], Succeeded())
+        settling.put(create_runs(1)[0], Succeeded())
         flight.wait()
         for run in (good, bad, also_good):
             settling.put(run, Succeeded('"x"'))
     for run in (good, bad, also_good):
-        assert settling.word(run) == "succeeded"
-    assert asked[1:] == [3, 1, 1, 1, 1]
+        assert settling.wait_for_label(run) == "succeeded"
+    assert batch_sizes[1:] == [3, 1, 1, 1, 1]
     assert row(good.job)["result"] == row(also_good.job)["result"] == "x"
     assert row(bad.job)["result"] is None
-    assert any("stored without them" in text for level, text in lines())
+    assert any("stored without them" in text for level, text in log_lines())
 
 
-def test_an_error_that_can_not_be_stored_is_stored_by_its_kind(settling, run, refuse):
+def test_unstorable_error_keeps_only_its_exception_class(settling, run, fail_settle):
     def has_traceback(pairs):
         return any(outcome.error["traceback"] for _, outcome in pairs)
 
-    refuse(DataError("refused"), has_traceback)
+    fail_settle(DataError("refused"), has_traceback)
     settling.put(run, Failed(ERROR))
-    assert settling.word(run) == "failed"
+    assert settling.wait_for_label(run) == "failed"
     [error] = row(run.job)["errors"]
     assert error["exception_class"] == "builtins.ValueError"
     assert "could not be stored" in error["message"]
@@ -197,72 +202,70 @@ def test_an_error_that_can_not_be_stored_is_stored_by_its_kind(settling, run, re
         TypeError("a fault of ours"),
     ],
 )
-def test_a_database_that_takes_nothing_does_not_cost_the_outcome(
-    settling, run, refuse, monkeypatch, lines, error
+def test_outcome_survives_repeated_errors(
+    settling, run, fail_settle, monkeypatch, log_lines, error
 ):
-    """Whose it is stands in the log once."""
+    """The affected job is logged only once."""
     monkeypatch.setattr(database, "_LONGEST_PAUSE", 0.1)
-    asked = refuse(error, times(12))
+    batch_sizes = fail_settle(error, first_calls(12))
     settling.put(run, Succeeded("1"))
-    assert settling.word(run) == "succeeded"
+    assert settling.wait_for_label(run) == "succeeded"
     assert row(run.job)["result"] == 1
-    assert len(asked) == 13
-    [told] = [line for level, line in lines() if level == "ERROR"]
-    assert f"Job {run.job.id} (tests.tasks.add) succeeded, but" in told
+    assert len(batch_sizes) == 13
+    [message] = [line for level, line in log_lines() if level == "ERROR"]
+    assert f"Job {run.job.id} (tests.tasks.add) succeeded, but" in message
 
 
 @pytest.mark.parametrize("refusals", [3, 11])
-def test_a_server_that_is_read_only_casts_no_doubt_on_an_outcome(
-    settling, run, refuse, monkeypatch, refusals
+def test_read_only_server_does_not_cause_result_to_be_dropped(
+    settling, run, fail_settle, monkeypatch, refusals
 ):
-    """However often, and whichever of the tries is the first that it takes."""
+    """The result is kept no matter how many writes the server rejects first."""
     monkeypatch.setattr(database, "_LONGEST_PAUSE", 0.1)
-    refuse(unwritable, times(refusals))
+    fail_settle(unwritable, first_calls(refusals))
     settling.put(run, Succeeded("1"))
-    assert settling.word(run) == "succeeded"
+    assert settling.wait_for_label(run) == "succeeded"
     assert row(run.job)["result"] == 1
 
 
-@pytest.mark.parametrize("answers", [False, True], ids=["is down", "answers"])
-def test_only_a_server_that_answers_right_after_it_casts_doubt_on_an_outcome(
-    settling, run, refuse, monkeypatch, answers
+@pytest.mark.parametrize("server_responds", [False, True], ids=["is down", "answers"])
+def test_result_is_dropped_only_if_server_responds_after_the_error(
+    settling, run, fail_settle, monkeypatch, server_responds
 ):
-    """Three lost connections may be three outages; a packet too large would lose it as well."""
+    """Three lost connections may be three outages, or be caused by an oversized packet."""
     monkeypatch.setattr(database, "_LONGEST_PAUSE", 0.1)
-    monkeypatch.setattr(TimeLimit, "is_away", lambda self, error: not answers)
-    asked = refuse(OperationalError("the line broke"), times(3))
+    monkeypatch.setattr(TimeLimit, "is_away", lambda self, error: not server_responds)
+    batch_sizes = fail_settle(OperationalError("the line broke"), first_calls(3))
     settling.put(run, Succeeded("1"))
-    assert settling.word(run) == "succeeded"
-    assert row(run.job)["result"] == (None if answers else 1)
-    assert len(asked) == 4
+    assert settling.wait_for_label(run) == "succeeded"
+    assert row(run.job)["result"] == (None if server_responds else 1)
+    assert len(batch_sizes) == 4
 
 
-def test_a_database_that_answers_no_question_is_away():
+def test_error_is_an_outage_only_if_probe_query_fails():
     error, limit = OperationalError("the line broke"), TimeLimit("default")
     assert not limit.is_away(error)
     with failing(error, match="SELECT 1"):
         assert limit.is_away(error)
 
 
-def test_what_never_can_be_stored_is_tried_until_the_lease_is_lost(
-    settling, run, refuse
+def test_unstorable_outcome_is_retried_until_the_lease_is_lost(
+    settling, run, fail_settle
 ):
-    refuse(DataError("refused"), times(4))
+    fail_settle(DataError("refused"), first_calls(4))
     settling.put(run, Succeeded("1"))
     Job.objects.filter(pk=run.job.id).update(processing_token=uuid4())
-    assert settling.word(run) == "lost"
+    assert settling.wait_for_label(run) == "lost"
 
 
-def test_004_passing_trouble_is_sat_out(settling, run, refuse, lines):
-    refuse(deadlock, times(2))
+def test_transient_error_is_retried(settling, run, fail_settle, log_lines):
+    fail_settle(deadlock, first_calls(2))
     settling.put(run, Succeeded())
-    assert settling.word(run) == "succeeded"
-    assert [level for level, _ in lines()] == ["INFO"]
+    assert settling.wait_for_label(run) == "succeeded"
+    assert [level for level, _ in log_lines()] == ["INFO"]
 
 
-def test_a_row_that_another_session_has_locked_is_tried_again(
-    settling, run, second_connection
-):
+def test_locked_row_is_retried(settling, run, second_connection):
     if not second_connection.features.has_select_for_update:
         pytest.skip("rows can't be locked here")
     with transaction.atomic():
@@ -270,74 +273,74 @@ def test_a_row_that_another_session_has_locked_is_tried_again(
         with paused(QUERYSET, "settle", after=True) as tried:
             settling.put(run, Succeeded())
             tried.wait()
-        assert settling.words == {}
-    assert settling.word(run) == "succeeded"
+        assert settling.labels == {}
+    assert settling.wait_for_label(run) == "succeeded"
 
 
-def test_096_the_outcome_survives_the_loss_of_the_connection(settling, run, refuse):
+def test_outcome_survives_connection_loss(settling, run, fail_settle):
     if _is_sqlite():
         pytest.skip("a file has no connection to lose")
-    asked = refuse(connection_lost, times(2))
+    batch_sizes = fail_settle(connection_lost, first_calls(2))
     settling.put(run, Succeeded())
-    assert settling.word(run) == "succeeded"
-    assert len(asked) == 3
+    assert settling.wait_for_label(run) == "succeeded"
+    assert len(batch_sizes) == 3
 
 
-def test_an_outcome_that_cuts_the_connection_each_time_is_found_out(settling, refuse):
+def test_result_that_always_breaks_the_connection_is_dropped(settling, fail_settle):
     if _is_sqlite():
         pytest.skip("a file has no connection to lose")
-    good, bad = runs(2)
+    good, bad = create_runs(2)
 
     def has_bad(pairs):
         return any(job is bad.job and outcome.result for job, outcome in pairs)
 
-    refuse(connection_lost, has_bad)
+    fail_settle(connection_lost, has_bad)
     with paused(QUERYSET, "settle") as flight:
-        settling.put(runs(1)[0], Succeeded())
+        settling.put(create_runs(1)[0], Succeeded())
         flight.wait()
         settling.put(good, Succeeded('"x"'))
         settling.put(bad, Succeeded('"x"'))
-    assert settling.word(good) == settling.word(bad) == "succeeded"
+    assert settling.wait_for_label(good) == settling.wait_for_label(bad) == "succeeded"
     assert row(good.job)["result"] == "x"
     assert row(bad.job)["result"] is None
 
 
-def test_048_a_lost_lease_is_told_with_both_workers(settling, run, lines):
+def test_lost_lease_is_logged_with_both_worker_names(settling, run, log_lines):
     end_leases(Job.objects.all())
     [taken] = claim()
     Job.objects.filter(pk=taken.id).update(worker="the thief")
     settling.put(run, Succeeded("1"))
-    assert settling.word(run) == "lost"
+    assert settling.wait_for_label(run) == "lost"
     assert run.context.lease_lost
     assert row(run.job)["result"] is None
-    [(level, text)] = lines()
+    [(level, text)] = log_lines()
     assert level == "WARNING"
     assert "host:1 ran it" in text
     assert "the thief" in text
 
 
-def test_088_a_row_that_was_removed_is_not_made_again(settling, run, lines):
+def test_deleted_job_is_not_recreated(settling, run, log_lines):
     Job.objects.all().delete()
     settling.put(run, Succeeded())
-    assert settling.word(run) == "lost"
-    assert "its row was removed" in lines()[0][1]
+    assert settling.wait_for_label(run) == "lost"
+    assert "its row was removed" in log_lines()[0][1]
     assert not Job.objects.exists()
 
 
-def test_close_stores_what_is_left():
-    settling, all_runs = Settling(), runs(3)
+def test_close_stores_remaining_outcomes():
+    settling, all_runs = SettlerHarness(), create_runs(3)
     for run in all_runs:
         settling.put(run, Succeeded())
     settling.settler.close(60)
-    assert set(settling.words.values()) == {"succeeded"}
+    assert set(settling.labels.values()) == {"succeeded"}
 
 
-def test_close_waits_no_longer_than_it_may(run, refuse):
-    settling = Settling()
-    refuse(deadlock, lambda pairs: True)
+def test_close_respects_its_timeout(run, fail_settle):
+    settling = SettlerHarness()
+    fail_settle(deadlock, lambda pairs: True)
     settling.put(run, Succeeded())
     settling.settler.close(0.3)
-    assert settling.words == {}
+    assert settling.labels == {}
     assert row(run.job)["status"] == Status.RUNNING
     settling.settler.thread.join(60)
 
@@ -347,11 +350,11 @@ def _is_sqlite():
 
 
 @pytest.mark.parametrize(("has_backlog", "groups"), [(True, [1, 2]), (False, [1])])
-def test_outcomes_are_gathered_only_while_claimed_jobs_wait(
-    settling, refuse, monkeypatch, has_backlog, groups
+def test_settler_waits_for_more_outcomes_only_with_a_backlog(
+    settling, fail_settle, monkeypatch, has_backlog, groups
 ):
-    first, *others = runs(3)
-    written = refuse(None, lambda pairs: False)
+    first, *others = create_runs(3)
+    written = fail_settle(None, lambda pairs: False)
 
     def end_others_during_pause(seconds):
         while others:
@@ -363,34 +366,36 @@ def test_outcomes_are_gathered_only_while_claimed_jobs_wait(
     )
     settling.has_backlog = has_backlog
     settling.put(first, Succeeded())
-    eventually(lambda: len(settling.words) >= sum(groups))
+    eventually(lambda: len(settling.labels) >= sum(groups))
     settling.settler.close(60)
     assert written == groups
     assert len(others) == 3 - sum(groups)
 
 
-def test_long_results_go_in_several_groups(settling, refuse):
-    """Together they would be more than MariaDB takes in one statement."""
-    first, *others = runs(21)
-    written = refuse(None, lambda pairs: False)
+def test_large_results_are_split_into_batches(settling, fail_settle):
+    """Together the results would exceed MariaDB's size limit for a statement."""
+    first, *others = create_runs(21)
+    written = fail_settle(None, lambda pairs: False)
     with paused(QUERYSET, "settle") as pause:
         settling.put(first, Succeeded())
         pause.wait()
         for run in others:
             settling.put(run, Succeeded(f'"{run.job.id:x<1000000}"'))
-    assert {settling.word(run) for run in others} == {"succeeded"}
+    assert {settling.wait_for_label(run) for run in others} == {"succeeded"}
     assert written == [1, 5, 5, 5, 5]
 
 
 @pytest.mark.parametrize(
-    ("waits_for", "largest", "pauses"),
+    ("waits_for", "max_batch_size", "pauses"),
     [(99, 1000, 3), (1, 1000, 1), (99, 2, 2)],
     ids=["at the longest", "until no job waits", "until the group is full"],
 )
-def test_gathering_ends(settling, refuse, monkeypatch, waits_for, largest, pauses):
-    """One outcome comes in each pause."""
-    first, *others = runs(6)
-    written = refuse(None, lambda pairs: False)
+def test_settler_stops_waiting_for_more_outcomes(
+    settling, fail_settle, monkeypatch, waits_for, max_batch_size, pauses
+):
+    """One outcome arrives during each pause."""
+    first, *others = create_runs(6)
+    written = fail_settle(None, lambda pairs: False)
 
     after_writes = []
 
@@ -401,9 +406,9 @@ def test_gathering_ends(settling, refuse, monkeypatch, waits_for, largest, pause
         settling.has_backlog = 5 - len(others) < waits_for
 
     monkeypatch.setattr(settler, "time", SimpleNamespace(sleep=end_one))
-    monkeypatch.setattr(settler, "_LARGEST_GROUP", largest)
+    monkeypatch.setattr(settler, "_LARGEST_GROUP", max_batch_size)
     settling.has_backlog = True
     settling.put(first, Succeeded())
-    eventually(lambda: len(settling.words) > pauses)
+    eventually(lambda: len(settling.labels) > pauses)
     assert written[:2] == [1, pauses]
     assert after_writes.count(1) == pauses

@@ -1,4 +1,4 @@
-"""Whatever is written beside a job's outcome may fail; the outcome is stored all the same."""
+"""Tests that a job's outcome is stored even if a secondary write, such as logging, fails."""
 
 import logging
 
@@ -12,8 +12,8 @@ from tests import tasks
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-class FullDisk(logging.Handler):
-    """A handler that can't write, and says so as a handler should not."""
+class FullDiskHandler(logging.Handler):
+    """A log handler that raises from emit() instead of calling handleError()."""
 
     def emit(self, record):
         raise OSError("no space left on device")
@@ -21,19 +21,19 @@ class FullDisk(logging.Handler):
 
 @pytest.fixture
 def broken_log():
-    logger, handler = logging.getLogger("django_leasequeue.worker"), FullDisk()
+    logger, handler = logging.getLogger("django_leasequeue.worker"), FullDiskHandler()
     logger.addHandler(handler)
     yield
     logger.removeHandler(handler)
 
 
-def test_case_078_a_log_that_can_not_be_written_spoils_no_outcome(broken_log):
+def test_failing_log_handler_does_not_affect_outcomes(broken_log):
     good, bad = tasks.add.dispatch(1, 2).job, tasks.fail.dispatch().job
     after = tasks.add.using(priority=-1).dispatch(3, 4).job
     with pytest.raises(CommandError, match="1 job failed"):
         call_command("runjobs", "--drain", "--in-process", "--threads=1")
-    found = dict(Job.objects.values_list("pk", "status"))
-    assert found == {
+    statuses = dict(Job.objects.values_list("pk", "status"))
+    assert statuses == {
         good.pk: Status.SUCCEEDED,
         bad.pk: Status.FAILED,
         after.pk: Status.SUCCEEDED,

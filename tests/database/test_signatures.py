@@ -1,6 +1,7 @@
-"""Tasks whose annotations name what only a type checker imports, from Python 3.14 on.
+"""Tests for tasks annotated with names imported only under TYPE_CHECKING (Python 3.14+).
 
-Older Pythons look the names up as the function is defined, so that they must be quoted.
+Older versions of Python evaluate annotations at definition time, so such names must be
+quoted.
 """
 
 import sys
@@ -29,8 +30,8 @@ pytestmark = [
 
 
 @pytest.mark.parametrize("takes_context", [False, True])
-def test_from_the_decorator_to_the_end_of_the_job(takes_context):
-    """With every option that is checked against a function's parameters."""
+def test_task_with_unresolvable_annotations_runs(takes_context):
+    """The task uses every option that is validated against a function's signature."""
     called = []
 
     def fulfil(order: Order, *, notes: list[Order] | None = None) -> Order:
@@ -66,7 +67,7 @@ def test_from_the_decorator_to_the_end_of_the_job(takes_context):
     assert called == [Job.objects.get().result] == [7]
 
 
-def test_a_refusal_shows_the_annotations_as_they_were_written():
+def test_argument_error_shows_annotations_as_written():
     def fulfil(order: Order, count: int = 1, *more: dict[str, Order] | None): ...
 
     with (

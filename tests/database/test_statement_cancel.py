@@ -1,4 +1,4 @@
-"""statement_cancel, of db and worker.run: a run that has timed out leaves no statement running."""
+"""Tests that a run that times out leaves no SQL statement running on the database."""
 
 import contextlib
 import threading
@@ -28,32 +28,34 @@ pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "othe
 
 @pytest.fixture
 def limit():
-    with manual_limit() as made:
-        yield made
+    with manual_limit() as time_limit:
+        yield time_limit
 
 
 @pytest.fixture
-def slow():
+def slow_statement():
     with SlowStatement() as statement:
         yield statement
 
 
 @pytest.fixture
-def on_a_server():
+def skip_on_sqlite():
     if connection.vendor == "sqlite":
         pytest.skip("a statement of SQLite ends with its process")
 
 
-def run_plain(task, limit, by=run):
+def run_plain(task, limit, run_function=run):
     job = claimed()
-    return by(task, options={"timeout": 1}, job=job, context=limit.context(job))
+    return run_function(
+        task, options={"timeout": 1}, job=job, context=limit.context(job)
+    )
 
 
 def run_async(task, limit):
     async def atask():
         await sync_to_async(task)()
 
-    return run_plain(atask, limit, by=arun)
+    return run_plain(atask, limit, run_function=arun)
 
 
 def run_atomic(task, limit):
@@ -72,7 +74,7 @@ def run_as_step_in_a_thread(task, limit):
     context = limit.context(job)
 
     def step():
-        # MySQL and PostgreSQL raise an error of the cancelled statement.
+        # MySQL and PostgreSQL raise an error for the cancelled statement.
         with contextlib.suppress(Error):
             context.step("slow", task)
 
@@ -97,11 +99,11 @@ def assert_times_out(call, limit, slow):
     "runner",
     [run_plain, run_async, run_atomic, run_in_transaction, run_as_step_in_a_thread],
 )
-def test_the_statement_is_cancelled(limit, slow, runner):
-    assert_times_out(lambda: runner(slow.run, limit), limit, slow)
+def test_the_statement_is_cancelled(limit, slow_statement, runner):
+    assert_times_out(lambda: runner(slow_statement.run, limit), limit, slow_statement)
 
 
-def test_on_another_alias_whose_connection_was_open_before(limit):
+def test_cancel_on_already_open_connection_of_another_alias(limit):
     def connect_and_run():
         connections["other"].settings_dict = {
             **connections["other"].settings_dict,
@@ -114,7 +116,7 @@ def test_on_another_alias_whose_connection_was_open_before(limit):
         assert_times_out(connect_and_run, limit, slow)
 
 
-def test_with_a_pool_that_the_statement_has_exhausted(limit, slow):
+def test_cancel_with_exhausted_connection_pool(limit, slow_statement):
     if connection.vendor != "postgresql":
         pytest.skip("PostgreSQL has pools")
     pool = {"pool": {"min_size": 1, "max_size": 1}}
@@ -122,30 +124,32 @@ def test_with_a_pool_that_the_statement_has_exhausted(limit, slow):
     def run_pooled():
         connection.settings_dict = {**connection.settings_dict, "OPTIONS": pool}
         try:
-            outcome = run_plain(slow.run, limit)
+            outcome = run_plain(slow_statement.run, limit)
             assert Effect.objects.count() == 1
         finally:
             connection.close()
             connection.close_pool()
         return outcome
 
-    assert_times_out(run_pooled, limit, slow)
+    assert_times_out(run_pooled, limit, slow_statement)
 
 
-def test_the_task_sees_jobtimeout_and_can_clean_up_in_the_database(limit, slow):
+def test_the_task_sees_jobtimeout_and_can_clean_up_in_the_database(
+    limit, slow_statement
+):
     def task():
         try:
-            slow.run()
+            slow_statement.run()
         except JobTimeout:
             Effect.objects.create(name="cleanup")
             raise
 
-    assert_times_out(lambda: run_plain(task, limit), limit, slow)
+    assert_times_out(lambda: run_plain(task, limit), limit, slow_statement)
     assert Effect.objects.filter(name="cleanup").exists()
 
 
 def test_a_cancelled_select_leaves_the_connection_usable(limit):
-    """MySQL reports the columns first, and the cancel only when the rows are read."""
+    """MySQL sends the column metadata first, and reports the cancel only when rows are read."""
     if connection.vendor != "mysql":
         pytest.skip("other drivers read a result in one call")
     Effect.objects.create(name="row")
@@ -197,20 +201,20 @@ def test_the_interrupt_waits_until_the_thread_has_left_the_driver(limit, monkeyp
     assert steps == ["result read", "interrupted"]
 
 
-def test_a_connection_that_the_interrupt_broke_is_no_outage(limit, slow):
+def test_connection_broken_by_interrupt_is_not_an_outage(limit, slow_statement):
     def task():
         try:
-            slow.run()
+            slow_statement.run()
         finally:
             connection.connection.close()
             Effect.objects.count()
 
-    assert_times_out(lambda: run_plain(task, limit), limit, slow)
+    assert_times_out(lambda: run_plain(task, limit), limit, slow_statement)
 
 
 @pytest.mark.parametrize("then", ["statement", "close", "next job"])
-def test_a_late_cancel_hits_nothing_that_follows(limit, then):
-    """The request is held up. Whatever could meet it on the connection has to wait."""
+def test_delayed_cancel_does_not_hit_later_statements(limit, then):
+    """While the cancel request is delayed, any further use of the connection must wait for it."""
     passed = threading.Event()
 
     def task():
@@ -227,13 +231,17 @@ def test_a_late_cancel_hits_nothing_that_follows(limit, then):
         run_plain(task, limit)
         passed.set()
         assert "close" not in vars(connection)
-        added = [one for one in connection.execute_wrappers if one not in wrappers]
+        added = [
+            wrapper
+            for wrapper in connection.execute_wrappers
+            if wrapper not in wrappers
+        ]
         assert limit._statements._execute not in added
 
     with paused(statement_cancel, "cancel_statement") as cancel, in_thread(run_job):
         cancel.wait()
         eventually(lambda: limit._statements._idle or passed.is_set())
-        # Meanwhile the deadline thread goes on.
+        # The deadline thread keeps running in the meantime.
         limit.wait_for_checks()
         assert not passed.is_set()
         cancel.resume()
@@ -251,7 +259,7 @@ def test_a_cancel_that_fails_is_logged(limit, caplog):
     eventually(lambda: "Could not cancel the statement" in caplog.text)
 
 
-def test_statements_are_refused_before_a_kill_on_new_connections_too():
+def test_refuse_statements_also_applies_to_new_connections():
     canceller = StatementCanceller(lambda: None)
     Effect.objects.count()
     connections["other"].close()
@@ -267,8 +275,8 @@ def test_statements_are_refused_before_a_kill_on_new_connections_too():
 
 
 @contextlib.contextmanager
-def left_running(slow):
-    """Run the statement in a thread; yield its session's id and the thread."""
+def running_in_thread(slow):
+    """Run the slow statement in a thread, and yield its session id and the thread."""
     session = Future()
 
     def send():
@@ -284,10 +292,10 @@ def left_running(slow):
         yield session.result(), thread
 
 
-@pytest.mark.usefixtures("on_a_server")
-def test_the_supervisor_cancels_the_statement_of_a_killed_run(slow):
+@pytest.mark.usefixtures("skip_on_sqlite")
+def test_the_supervisor_cancels_the_statement_of_a_killed_run(slow_statement):
     job = JobFactory(leased=True)
-    with left_running(slow) as (session, thread):
+    with running_in_thread(slow_statement) as (session, thread):
         sessions = (("default", session),)
         timed = TimedRun(job.processing_token, job.id, 1, clock.now(), 0, 0, sessions)
         late = TimedOutRun(timed, 6.0)
@@ -298,14 +306,14 @@ def test_the_supervisor_cancels_the_statement_of_a_killed_run(slow):
         assert thread.result() == "cancelled"
 
 
-@pytest.mark.usefixtures("on_a_server")
-def test_a_newer_session_with_the_same_id_is_left_alone(slow):
-    with left_running(slow) as (session, thread):
+@pytest.mark.usefixtures("skip_on_sqlite")
+def test_newer_session_with_the_same_id_is_not_cancelled(slow_statement):
+    with running_in_thread(slow_statement) as (session, thread):
         cancel_session_statement(connection, session, min_age=10 * 365 * 86400)
-        slow.__exit__()
+        slow_statement.__exit__()
         assert thread.result() is None
 
 
-@pytest.mark.usefixtures("on_a_server")
-def test_a_session_that_has_ended_is_no_error():
+@pytest.mark.usefixtures("skip_on_sqlite")
+def test_cancelling_an_ended_session_does_not_raise():
     cancel_session_statement(connection, 2_000_000_000, min_age=0)

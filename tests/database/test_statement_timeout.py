@@ -1,4 +1,4 @@
-"""The worker's own statements end, and what they need of a session can be left out."""
+"""Tests for the worker's statement timeouts and its independence of session state."""
 
 import re
 import socket
@@ -19,8 +19,8 @@ from tests.support.helpers import eventually, in_thread
 from tests.support.job_rows import claim, statements
 
 pytestmark = pytest.mark.django_db(transaction=True)
-SLEEP = {"postgresql": "SELECT pg_sleep(600)", "mysql": "SELECT SLEEP(600)"}
-SESSION = {
+SLEEP_SQL = {"postgresql": "SELECT pg_sleep(600)", "mysql": "SELECT SLEEP(600)"}
+SESSION_SETTINGS_SQL = {
     "postgresql": "SELECT current_setting('lock_timeout') || ' ' "
     "|| current_setting('idle_session_timeout')",
     "mysql": "SELECT @@SESSION.wait_timeout",
@@ -28,40 +28,40 @@ SESSION = {
 
 
 @pytest.fixture(autouse=True)
-def on_a_server(settings):
+def short_lease_on_server(settings):
     if connection.vendor == "sqlite":
         pytest.skip("a file always answers")
     settings.LEASEQUEUE = {"LEASE": 6, "SAFETY_BUFFER": 1}
 
 
-def ask(sql):
+def fetch_value(sql):
     with connections["default"].cursor() as cursor:
         cursor.execute(sql)
         return cursor.fetchone()[0]
 
 
-def test_a_statement_that_does_not_end_is_cut_off():
-    """And the next one is sent on a new connection."""
+def test_hanging_statement_is_aborted():
+    """The next statement succeeds on a new connection."""
 
-    mine = TimeLimit("default")
+    timeout = TimeLimit("default")
 
     def ask_again():
         try:
-            with mine:
-                return ask("SELECT 1")
-        except DatabaseError:  # a busy server may take longer than it has time for
+            with timeout:
+                return fetch_value("SELECT 1")
+        except DatabaseError:  # a busy server may exceed the timeout
             connections["default"].close()
 
     def work():
-        with pytest.raises(DatabaseError), mine:
-            ask(SLEEP[connection.vendor])
+        with pytest.raises(DatabaseError), timeout:
+            fetch_value(SLEEP_SQL[connection.vendor])
         connections["default"].close()
         return eventually(ask_again)
 
     with in_thread(work) as worker:
         assert worker.result() == 1
     if connection.vendor == "postgresql":
-        # There the server ends it, too, which was not told that its asker is gone.
+        # PostgreSQL also ends the statement itself, though it wasn't notified of the disconnect.
         sleeping = (
             "SELECT COUNT(*) FROM pg_stat_activity WHERE state = 'active' "
             "AND datname = current_database() AND query LIKE %s"
@@ -75,43 +75,51 @@ def test_a_statement_that_does_not_end_is_cut_off():
             eventually(ended)
 
 
-def test_a_statement_is_cut_off_where_sockets_are_not_files():
-    """On Windows, os.dup() refuses a socket."""
+def test_statement_is_aborted_where_sockets_are_not_files():
+    """On Windows, os.dup() doesn't accept a socket."""
     ours, servers = socket.socketpair()
     with ours, servers, mock.patch("os.dup", side_effect=OSError):
         statement_timeout._cut(SimpleNamespace(connection=ours))
         assert ours.recv(1, socket.MSG_DONTWAIT) == b""
 
 
-def test_in_a_callers_transaction_nothing_is_changed():
+def test_session_is_not_configured_inside_caller_transaction():
     with transaction.atomic(), TimeLimit("default"):
         assert connections["default"] not in statement_timeout._prepared
 
 
-def test_w120_101_behind_a_pooler_nothing_is_set_on_the_session(monkeypatch):
-    """On other people's sessions it would stay. By Django's own setting for one, or without."""
+def test_session_is_not_configured_behind_pooler(monkeypatch):
+    """Session settings would leak to the pooler's other clients.
+
+    A pooler is detected by DISABLE_SERVER_SIDE_CURSORS or by its backend process id.
+    """
     if connection.vendor != "postgresql":
         pytest.skip("MySQL has no such setting")
 
     def asked():
         with TimeLimit("default"):
-            return ask(SESSION["postgresql"])
+            return fetch_value(SESSION_SETTINGS_SQL["postgresql"])
 
     with in_thread(asked) as usual:
         assert usual.result() == "1s 4s"
-    # As a pooler tells its clients of a process of its own making.
-    with mock.patch("psycopg.ConnectionInfo.backend_pid", 1), in_thread(asked) as told:
-        assert told.result() == "0 0"
-        assert [one.id for one in from_server(connection, [])] == ["leasequeue.W120"]
+    # A pooler reports a made-up backend process id to its clients.
+    with (
+        mock.patch("psycopg.ConnectionInfo.backend_pid", 1),
+        in_thread(asked) as detected,
+    ):
+        assert detected.result() == "0 0"
+        assert [warning.id for warning in from_server(connection, [])] == [
+            "leasequeue.W120"
+        ]
     shared = connections.settings["default"]
     monkeypatch.setitem(shared, "DISABLE_SERVER_SIDE_CURSORS", True)
     with in_thread(asked) as pooled:
         assert pooled.result() == "0 0"
 
 
-def test_101_no_verb_of_a_worker_needs_a_session(settings):
-    """Whatever a transaction pooler gives it serves: no SET, no LISTEN, no session's lock."""
-    # A lease that lasts: of one that has ended, little would be sent.
+def test_worker_operations_need_no_session_state(settings):
+    """Workers use no SET, LISTEN or session locks, so they work with a transaction pooler."""
+    # Use the default, long lease. Few statements would be sent for an expired one.
     settings.LEASEQUEUE = {}
     JobFactory.create_batch(2)
     with statements() as seen:
@@ -122,12 +130,14 @@ def test_101_no_verb_of_a_worker_needs_a_session(settings):
         Job.objects.cancel_requested([second.token])
         Job.objects.release(second.token)
     assert len(seen) > 8
-    words = r"\b(SET SESSION|SET @|LISTEN|PREPARE|GET_LOCK|pg_advisory\w*|DECLARE)\b"
-    assert not [sql for sql in seen if re.search(words, sql, re.IGNORECASE)]
+    session_pattern = (
+        r"\b(SET SESSION|SET @|LISTEN|PREPARE|GET_LOCK|pg_advisory\w*|DECLARE)\b"
+    )
+    assert not [sql for sql in seen if re.search(session_pattern, sql, re.IGNORECASE)]
 
 
-def test_a_watchdog_that_can_not_be_started_is_started_by_the_next_call(monkeypatch):
-    """A machine that has no more threads for a moment leaves no call without an end."""
+def test_failed_watchdog_start_is_retried_by_next_call(monkeypatch):
+    """A temporary failure to start threads doesn't leave later calls without a timeout."""
     calls, started = dict(statement_timeout._calls), []
     monkeypatch.setattr(statement_timeout, "_watching", False)
 

@@ -1,4 +1,4 @@
-"""jobs.steps: recorded once, by the run that holds the lease, and gone with its job."""
+"""Tests that a step is recorded once, only by the lease holder, and is deleted with its job."""
 
 import uuid
 
@@ -37,14 +37,14 @@ def settle(*jobs):
         return Job.objects.settle([(job, Succeeded()) for job in jobs])
 
 
-def steps(job, **having):
+def get_step_results(job, **filters):
     pk = getattr(job, "id", job)
-    return dict(Step.objects.filter(job_id=pk, **having).values_list("name", "result"))
+    return dict(Step.objects.filter(job_id=pk, **filters).values_list("name", "result"))
 
 
 @pytest.mark.django_db(transaction=True)
-def test_it_is_recorded_with_who_and_when(job):
-    """By one statement."""
+def test_step_is_recorded_with_worker_and_time(job):
+    """Recording a step takes a single statement."""
     with statements() as sent:
         assert record(job, "a", '{"ok":true}')
     assert len(sent) == 1
@@ -58,7 +58,7 @@ def test_it_is_recorded_with_who_and_when(job):
 
 @pytest.mark.parametrize("first", [True, False])
 @pytest.mark.parametrize(
-    ("now", "why"),
+    ("columns", "why"),
     [
         ({"processing_token": uuid.uuid4(), "claims": 3}, "another worker has claimed"),
         ({"processing_token": uuid.uuid4()}, "released and is now running"),
@@ -66,19 +66,19 @@ def test_it_is_recorded_with_who_and_when(job):
         ({"processing_until": DatabaseNow(29)}, "its lease expired before the step"),
     ],
 )
-def test_a_stale_worker_records_nothing(job, now, why, first):
-    job.claims = 2  # not the first, which is a statement less
+def test_a_stale_worker_records_nothing(job, columns, why, first):
+    job.claims = 2  # A job's first claim would skip one statement.
     Job.objects.filter(pk=job.id, processing_token=job.token).update(
-        **{"claims": 2, "recoveries": 1, **now}
+        **{"claims": 2, "recoveries": 1, **columns}
     )
     before = row(job)
     with pytest.raises(JobRunAborted, match=why):
         record(job, first=first)
     assert row(job) == before
-    assert steps(job) == {}
+    assert get_step_results(job) == {}
 
 
-def test_a_job_that_was_given_back_or_is_gone_takes_no_step(job):
+def test_released_or_deleted_job_cannot_record_a_step(job):
     Job.objects.release(job.token)
     with pytest.raises(JobRunAborted, match="is now pending"):
         record(job)
@@ -88,14 +88,14 @@ def test_a_job_that_was_given_back_or_is_gone_takes_no_step(job):
     assert not Step.objects.exists()
 
 
-def test_once_more_is_no_error_and_changes_nothing(job):
-    """The answer to the first was lost, so the run asks again."""
+def test_recording_a_step_twice_keeps_the_first_result(job):
+    """A run repeats the call if the response to the first one was lost."""
     assert record(job, "a", "1")
     assert record(job, "a", "2")
-    assert steps(job) == {"a": 1}
+    assert get_step_results(job) == {"a": 1}
 
 
-def test_other_violations_are_raised(job):
+def test_other_integrity_errors_are_raised(job):
     error = IntegrityError("another constraint")
     with failing(error, match="insert into"), pytest.raises(IntegrityError):
         record(job)
@@ -105,15 +105,15 @@ def test_names_are_compared_exactly(job):
     names = ["a", "A", "a ", "á", "a\u0301", "x" * 255, "\U0001f600" * 255]
     for number, name in enumerate(names):
         assert record(job, name, str(number))
-    assert steps(job) == {name: number for number, name in enumerate(names)}
+    assert get_step_results(job) == {name: number for number, name in enumerate(names)}
 
 
 @pytest.mark.django_db(transaction=True)
-def test_passing_trouble_passes(job):
+def test_transient_error_is_retried(job):
     with failing(deadlock(), match="insert into") as refused:
         assert record(job)
     assert len(refused) == 1
-    assert steps(job) == {"a": 1}
+    assert get_step_results(job) == {"a": 1}
 
 
 @pytest.mark.django_db(transaction=True)
@@ -126,20 +126,24 @@ def test_a_locked_row_is_busy_not_lost(first):
     with locked([job]):
         assert not record(job, first=first)
     assert record(job, first=first)
-    assert steps(job) == {"a": 1}
+    assert get_step_results(job) == {"a": 1}
 
 
-def test_it_ends_the_suspicion():
-    """What was recorded stays done, so the losses before it count no more."""
+def test_recording_a_step_clears_suspect_flag_and_recoveries():
+    """A recorded step is lasting progress, so earlier worker losses no longer count."""
     JobFactory(claims=1, recoveries=2, lost_alone=2, suspect=1)
     [job] = claim()
     assert record(job, first=True)
-    now = row(job)
-    assert (now["recoveries"], now["lost_alone"], now["suspect"]) == (0, 0, 0)
-    assert now["status"] == Status.RUNNING
+    columns = row(job)
+    assert (columns["recoveries"], columns["lost_alone"], columns["suspect"]) == (
+        0,
+        0,
+        0,
+    )
+    assert columns["status"] == Status.RUNNING
 
 
-def test_steps_of_earlier_rounds_go_with_the_first_of_the_new(job):
+def test_first_step_of_new_round_deletes_steps_of_earlier_rounds(job):
     record(job, "a")
     Job.objects.filter(pk=job.id, processing_token=job.token).update(rerun=True)
     settle(job)
@@ -148,72 +152,72 @@ def test_steps_of_earlier_rounds_go_with_the_first_of_the_new(job):
     assert again.round == 2
     record(again, "a", "2", first=True)
     record(again, "b", "3")
-    assert steps(again) == {"a": 2, "b": 3}
-    assert steps(again, round=2) == {"a": 2, "b": 3}
+    assert get_step_results(again) == {"a": 2, "b": 3}
+    assert get_step_results(again, round=2) == {"a": 2, "b": 3}
 
 
 # --- Replace
 
 
-def replaced(*args):
+def dispatch_with_replace(*args):
     dedup = Dedup("k", replace=True)
     return Job.objects.dispatch(tasks.add, args=args, dedup=dedup)
 
 
 @pytest.mark.parametrize("many", [False, True])
-def test_a_job_that_holds_steps_is_replaced_by_a_new_round(many):
-    """They are what the old arguments came to."""
-    job = replaced(1, 1).job
-    [held] = claim()
-    record(held)
-    Job.objects.release(held.token)
+def test_replacing_a_job_with_steps_starts_a_new_round(many):
+    """The stored steps were computed from the old arguments and must not be reused."""
+    job = dispatch_with_replace(1, 1).job
+    [claimed_job] = claim()
+    record(claimed_job)
+    Job.objects.release(claimed_job.token)
     Job.objects.filter(status=Status.PENDING).update(attempts=2, progress=1)
     if many:
         spec = tasks.add.using(dedup=Dedup("k", replace=True)).spec(2, 2)
         [(_, outcome), _] = Job.objects.dispatch_many([spec, spec])
     else:
-        outcome = replaced(2, 2).outcome
+        outcome = dispatch_with_replace(2, 2).outcome
     assert outcome == "replaced"
-    now = row(job)
-    assert (now["round"], now["attempts"], now["progress"]) == (2, 0, None)
-    assert now["args"] == [2, 2]
+    columns = row(job)
+    assert (columns["round"], columns["attempts"], columns["progress"]) == (2, 0, None)
+    assert columns["args"] == [2, 2]
     [again] = claim()
     assert again.round == 2
 
 
 def test_a_job_without_steps_is_replaced_in_its_round():
-    job = replaced(1, 1).job
+    job = dispatch_with_replace(1, 1).job
     with statements() as sent:
-        replaced(2, 2)
+        dispatch_with_replace(2, 2)
     assert not [sql for sql in sent if "leasequeue_step" in sql]
-    [held] = claim()
-    Job.objects.release(held.token)
-    replaced(3, 3)
+    [claimed_job] = claim()
+    Job.objects.release(claimed_job.token)
+    dispatch_with_replace(3, 3)
     assert (row(job)["round"], row(job)["args"]) == (1, [3, 3])
 
 
-# --- The end
+# --- Deletion
 
 
-def test_steps_are_removed_with_their_job_by_prune():
+def test_prune_deletes_steps_with_their_job():
     jobs = [
         JobFactory(succeeded=True, finished_at=DatabaseNow(-days * DAY))
         for days in (2, 2, 0)
     ]
     for job in jobs:
-        _step_of(job)
+        _create_step(job)
     with guarded():
         assert Job.objects.prune() == {"succeeded": 2}
     assert list(Step.objects.values_list("job", flat=True)) == [jobs[2].pk]
 
 
-def test_steps_are_removed_with_their_job_by_its_outcome(settings):
+def test_zero_retention_deletes_steps_with_their_job(settings):
     settings.LEASEQUEUE = {"RETENTION": 0}
     for _ in range(2):
         JobFactory()
     first, second = claim()
-    stays = JobFactory(succeeded=True)
-    _step_of(stays)
+    kept_job = JobFactory(succeeded=True)
+    _create_step(kept_job)
     first.has_steps = True
     record(first)
     with statements() as sent:
@@ -221,27 +225,27 @@ def test_steps_are_removed_with_their_job_by_its_outcome(settings):
     assert not [sql for sql in sent if "leasequeue_step" in sql]
     settle(first)
     assert row(first) is row(second) is None
-    assert list(Step.objects.values_list("job", flat=True)) == [stays.pk]
+    assert list(Step.objects.values_list("job", flat=True)) == [kept_job.pk]
 
 
-def test_steps_of_a_later_claim_are_looked_for(settings):
+def test_zero_retention_deletes_steps_from_an_earlier_claim(settings):
     settings.LEASEQUEUE = {"RETENTION": 0}
     job = JobFactory(claims=1)
-    _step_of(job)
-    [held] = claim()
-    settle(held)
-    assert row(held) is None
+    _create_step(job)
+    [claimed_job] = claim()
+    settle(claimed_job)
+    assert row(claimed_job) is None
     assert not Step.objects.exists()
 
 
-def test_steps_are_removed_with_their_job_by_hand():
+def test_manual_delete_removes_steps_with_their_job():
     for job in (JobFactory(succeeded=True), JobFactory(succeeded=True)):
-        _step_of(job)
+        _create_step(job)
     Step.objects.first().job.delete()
     assert Step.objects.count() == 1
 
 
-def _step_of(job):
+def _create_step(job):
     Step.objects.create(
         job=job, round=1, name="a", seconds=1, attempt=1, recorded_at=DatabaseNow()
     )

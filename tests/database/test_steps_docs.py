@@ -1,4 +1,4 @@
-"""The Python of docs/steps.md is run, on each database, and does what the text beside it says."""
+"""Tests that the examples in docs/steps.md behave as documented on each database."""
 
 import contextlib
 import re
@@ -22,7 +22,7 @@ BLOCKS = documents.blocks("python", (ROOT / "docs/steps.md").read_text())
 
 @pytest.fixture
 def module(monkeypatch):
-    """Where the snippets are run: a module that workers would find."""
+    """Execute the page's examples in a module that workers would discover."""
     monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
     module = ModuleType("tests.tasks.steps")
     monkeypatch.setitem(sys.modules, module.__name__, module)
@@ -37,7 +37,7 @@ def drain():
         call_command("runjobs", "--in-process", "--drain", verbosity=0)
 
 
-def test_a_retry_goes_on_where_the_error_was(module):
+def test_retry_resumes_at_the_failed_step(module):
     calls = module.calls
 
     def charge(order_id):
@@ -70,7 +70,7 @@ def test_a_retry_goes_on_where_the_error_was(module):
     ]
 
 
-def test_coroutines_beside_each_other(module):
+def test_concurrent_async_steps(module):
     async def fetch(url):
         module.calls.append(url)
         if url == "c" and module.calls.count("c") == 1:

@@ -1,4 +1,4 @@
-"""The health check fails for a due job that nothing holds back, and never for a real wait."""
+"""Tests that the health check reports due jobs blocked for no reason, but no legitimate waits."""
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -15,7 +15,7 @@ from tests.tasks import add
 
 HOUR, MAX_AGE = 3600, 300
 RATE = Rate("k", 1, per=HOUR)
-# The options of a job, and of one that has to wait for it.
+# For each type of wait, a function that returns the options of a job that waits for `first`.
 WAITS = {
     "key": lambda first: {"concurrency": "k"},
     "keys": lambda first: {"concurrency": ["k", "other"]},
@@ -36,9 +36,14 @@ def dispatch(**options):
     return add.using(**options).dispatch(1, 2).job
 
 
-def reported(**limits):
+def reported_stuck_ids(**limits):
     problems = health("default", Limits(**limits)).problems
-    return [pk for one in problems if one.kind == "stuck" for pk in one.data["jobs"]]
+    return [
+        pk
+        for problem in problems
+        if problem.kind == "stuck"
+        for pk in problem.data["jobs"]
+    ]
 
 
 def end_silently(job):
@@ -60,28 +65,28 @@ def start_wait(wait="key"):
 
 
 @pytest.mark.parametrize("wait", WAITS)
-def test_a_job_is_stuck_some_time_after_its_reason_has_ended(clock, wait):
+def test_job_is_stuck_max_age_after_its_blocker_has_ended(clock, wait):
     first, waiting = start_wait(wait)
     clock.move(HOUR)
-    assert reported() == []
+    assert reported_stuck_ids() == []
     end_silently(first)
     clock.move(MAX_AGE - 100)
-    assert reported() == []
+    assert reported_stuck_ids() == []
     clock.move(101)
-    assert reported() == [waiting.pk]
+    assert reported_stuck_ids() == [waiting.pk]
     Job.objects.call_forgotten("")
     Job.objects.start_after_groups()
     assert [job.id for job in claim()] == [waiting.pk]
-    assert reported() == []
+    assert reported_stuck_ids() == []
 
 
-def test_the_first_job_of_a_line_that_no_worker_advances(clock):
+def test_first_job_of_an_unattended_waiting_line_is_stuck(clock):
     _, second, _ = (dispatch(rate=RATE) for _ in range(3))
     claim()
     clock.move(HOUR + MAX_AGE - 100)
-    assert reported() == []
+    assert reported_stuck_ids() == []
     clock.move(101)
-    assert reported() == [second.pk]
+    assert reported_stuck_ids() == [second.pk]
 
 
 def test_a_job_behind_one_with_a_lower_rate(clock):
@@ -90,12 +95,12 @@ def test_a_job_behind_one_with_a_lower_rate(clock):
     new = dispatch(rate=Rate("k", 100, per=HOUR))
     claim()
     clock.move(HOUR / 2)
-    assert (claim(), reported()) == ([], [])
+    assert (claim(), reported_stuck_ids()) == ([], [])
     old.cancel()
-    assert reported() == []
-    # An earlier release lets the line sleep until the cancelled job's turn.
+    assert reported_stuck_ids() == []
+    # An earlier release leaves the waiting line asleep until the cancelled job's turn.
     WaitingLine.objects.update(wake_at=DatabaseNow(HOUR / 2))
-    assert reported() == [new.pk]
+    assert reported_stuck_ids() == [new.pk]
 
 
 def test_a_job_behind_one_with_a_lower_concurrency_limit(clock):
@@ -105,17 +110,17 @@ def test_a_job_behind_one_with_a_lower_concurrency_limit(clock):
     clock.move(HOUR)
     Job.objects.filter(pk=old.pk).update(blocked=1)
     assert Job.objects.get(pk=new.pk).blocked
-    assert reported() == []
+    assert reported_stuck_ids() == []
     Job.objects.filter(pk=old.pk).delete()
-    assert reported() == [new.pk]
+    assert reported_stuck_ids() == [new.pk]
 
 
-def test_one_limit_of_several_is_reason_enough(clock):
+def test_job_held_by_one_of_several_limits_is_not_stuck(clock):
     dispatch(rate=RATE, concurrency="k")
     dispatch(rate=RATE, concurrency="k")
     claim()
     clock.move(10 * HOUR)
-    assert reported() == []
+    assert reported_stuck_ids() == []
 
 
 @pytest.mark.parametrize(
@@ -128,48 +133,48 @@ def test_one_limit_of_several_is_reason_enough(clock):
         ("after_group", GroupWait),
     ],
 )
-def test_a_job_whose_bookkeeping_is_lost(clock, wait, model):
+def test_job_whose_bookkeeping_rows_are_missing_is_stuck(clock, wait, model):
     first, waiting = start_wait(wait)
     model.objects.all().delete()
     end_silently(first)
     clock.move(HOUR)
-    assert reported() == [waiting.pk]
+    assert reported_stuck_ids() == [waiting.pk]
 
 
-def test_any_mark_without_a_reason(clock):
+def test_every_blocked_value_without_a_cause_is_stuck(clock):
     jobs = [JobFactory(blocked=value) for value in range(1, 8)]
     JobFactory(blocked=1, run_at=DatabaseNow(2 * HOUR))
     JobFactory(blocked=1, expires_at=DatabaseNow(60))
-    assert reported() == []
+    assert reported_stuck_ids() == []
     clock.move(HOUR)
-    assert reported() == [job.pk for job in jobs]
-    # The remedy that the manual names.
+    assert reported_stuck_ids() == [job.pk for job in jobs]
+    # Cancelling and retrying is the documented remedy.
     marked = Job.objects.filter(pk__in=[job.pk for job in jobs])
     marked.cancel()
     marked.retry()
     assert len(claim()) == len(jobs)
 
 
-def test_a_job_of_a_lost_worker_that_nobody_recovers(clock):
+def test_unrecovered_job_of_a_lost_worker_is_stuck(clock):
     lost = JobFactory(expired=True, worker="lost")
     JobFactory(expired=True, worker="live")
-    assert reported() == []
+    assert reported_stuck_ids() == []
     clock.move(HOUR)
     make_worker(name="live")
-    assert reported() == [lost.pk]
+    assert reported_stuck_ids() == [lost.pk]
 
 
-def test_pauses_and_the_limits_of_the_check(clock):
+def test_check_respects_paused_queues_and_its_options(clock):
     job = JobFactory(blocked=1)
     clock.move(HOUR)
-    assert reported(max_age=None) == reported(max_age=1e18) == []
-    assert reported(queues=("other",)) == []
+    assert reported_stuck_ids(max_age=None) == reported_stuck_ids(max_age=1e18) == []
+    assert reported_stuck_ids(queues=("other",)) == []
     Queue.objects.pause("default")
-    assert reported() == []
+    assert reported_stuck_ids() == []
     Queue.objects.resume("default")
-    assert reported() == []
+    assert reported_stuck_ids() == []
     clock.move(HOUR)
-    assert reported(queues=("default",)) == [job.pk]
+    assert reported_stuck_ids(queues=("default",)) == [job.pk]
 
 
 def test_a_job_that_is_unblocked_during_the_check(clock, monkeypatch):
@@ -182,7 +187,7 @@ def test_a_job_that_is_unblocked_during_the_check(clock, monkeypatch):
         return without_reason(*args)
 
     monkeypatch.setattr(stuck, "_without_reason", unblock_first)
-    assert reported() == []
+    assert reported_stuck_ids() == []
 
 
 def test_long_waits_neither_hide_a_stuck_job_nor_add_queries(clock, monkeypatch):
@@ -205,7 +210,7 @@ def test_long_waits_neither_hide_a_stuck_job_nor_add_queries(clock, monkeypatch)
     assert len(counts) == 1
 
 
-def test_the_command_and_the_dashboard(clock, capsys):
+def test_checkjobs_and_dashboard_report_stuck_job(clock, capsys):
     job = JobFactory(blocked=1)
     clock.move(HOUR)
     make_worker()

@@ -16,15 +16,15 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 ERROR = {"exception_class": "builtins.ValueError", "message": "no"}
 SOON = timedelta(seconds=1)
-newest = add.using(concurrency=Concurrency("doc", supersedes=True))
+superseding_add = add.using(concurrency=Concurrency("doc", supersedes=True))
 
 
 @pytest.fixture
 def run():
-    """The claim of a job that a newer, delayed one has superseded."""
-    newest.using(dedup="k").dispatch(1, 1)
+    """Return a claimed job that has been superseded by a newer, delayed job."""
+    superseding_add.using(dedup="k").dispatch(1, 1)
     [run] = claim()
-    newer = newest.using(delay=3600).dispatch(2, 2).job
+    newer = superseding_add.using(delay=3600).dispatch(2, 2).job
     assert (row(run)["status"], row(run)["superseded_by"]) == ("running", newer.pk)
     assert Job.objects.cancel_requested([run.token]) == {}
     return run
@@ -40,7 +40,7 @@ def assert_superseded(run):
     "outcome",
     [RetryLater(SOON, ERROR), Snoozed(SOON), Released(), Released(why="worker_stops")],
 )
-def test_an_outcome_that_would_requeue_it(run, outcome):
+def test_requeueing_outcome_cancels_superseded_job(run, outcome):
     [settled] = Job.objects.settle([(run, outcome)])
     assert settled.cancelled
     assert_superseded(run)
@@ -49,29 +49,29 @@ def test_an_outcome_that_would_requeue_it(run, outcome):
 @pytest.mark.parametrize(
     ("outcome", "status"), [(Succeeded("2"), "succeeded"), (Failed(ERROR), "failed")]
 )
-def test_a_final_outcome_stays(run, outcome, status):
+def test_final_outcome_of_superseded_job_is_kept(run, outcome, status):
     Job.objects.settle([(run, outcome)])
     assert row(run)["status"] == status
 
 
 @pytest.mark.parametrize("death", [None, "killed by SIGKILL"])
-def test_a_release_by_its_worker(run, death):
+def test_release_cancels_superseded_job(run, death):
     Job.objects.release(run.token, death=death)
     assert_superseded(run)
 
 
-def test_a_forced_release(run):
+def test_force_release_cancels_superseded_job(run):
     assert Job.objects.running().force_release().cancelled == {run.id}
     assert_superseded(run)
 
 
-def test_a_recovery(run):
+def test_recovery_cancels_superseded_job(run):
     Job.objects.running().update(processing_until=DatabaseNow(-1))
     assert claim() == []
     assert_superseded(run)
 
 
-def test_a_retry_by_hand_clears_the_mark(run):
+def test_manual_retry_clears_superseded_by(run):
     Job.objects.settle([(run, Snoozed(SOON))])
     Job.objects.get(pk=run.id).retry()
     [again] = claim()
@@ -79,14 +79,14 @@ def test_a_retry_by_hand_clears_the_mark(run):
     assert row(run)["status"] == "pending"
 
 
-def test_a_later_request_for_a_rerun_clears_the_mark(run):
+def test_later_rerun_request_clears_superseded_by(run):
     add.using(dedup=Dedup("k", rerun=True)).dispatch(3, 3)
     assert row(run)["superseded_by"] is None
 
 
-def test_an_earlier_request_for_a_rerun_is_superseded_too(run):
+def test_earlier_rerun_request_is_superseded_too(run):
     add.using(dedup=Dedup("k", rerun=True, replace=True)).dispatch(3, 3)
-    newest.using(delay=3600).dispatch(4, 4)
+    superseding_add.using(delay=3600).dispatch(4, 4)
     Job.objects.settle([(run, Succeeded("2"))])
     assert (row(run)["status"], row(run)["args"]) == ("succeeded", [1, 1])
 
@@ -94,18 +94,18 @@ def test_an_earlier_request_for_a_rerun_is_superseded_too(run):
 def test_running_jobs_of_other_keys_are_not_marked():
     add.using(concurrency="other").dispatch(1, 1)
     [run] = claim()
-    newest.dispatch(2, 2)
+    superseding_add.dispatch(2, 2)
     assert row(run)["superseded_by"] is None
 
 
-def test_a_transaction_that_is_managed_by_hand_writes_the_mark_itself():
-    newest.dispatch(1, 1)
+def test_superseded_by_is_written_without_autocommit():
+    superseding_add.dispatch(1, 1)
     [run] = claim()
     transaction.set_autocommit(False)
     try:
-        newer = newest.dispatch(2, 2).job
+        newer = superseding_add.dispatch(2, 2).job
         transaction.commit()
-        transaction.rollback()  # which drops callbacks that are still waiting
+        transaction.rollback()  # This discards pending on_commit() callbacks.
     finally:
         transaction.set_autocommit(True)
     assert row(run)["superseded_by"] == newer.pk

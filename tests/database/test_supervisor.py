@@ -1,4 +1,4 @@
-"""worker.supervisor: leases of children are renewed, and children replaced."""
+"""Tests for the supervisor, which renews the leases of its child processes and replaces them."""
 
 import gc
 import os
@@ -36,12 +36,12 @@ from tests.support.workers import SETTINGS, options, statuses, with_worker_tasks
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-# Seconds of the leases of `brief`: a busy machine may stand still for ten.
+# Lease length in seconds for `short_leases`. A busy machine may stall for ten seconds.
 LEASE = 12
 
 
 @pytest.fixture(autouse=True)
-def known():
+def register_worker_tasks():
     with with_worker_tasks():
         yield
 
@@ -52,29 +52,29 @@ def stop(process):
 
 
 @pytest.fixture
-def brief(monkeypatch, settings):
-    """Leases of some seconds, which a supervisor in this process renews ten times in each.
+def short_leases(monkeypatch, settings):
+    """Use short leases, which a supervisor in this process renews ten times per lease period.
 
-    So that it takes a stall of nearly all of one to lose it.
+    A lease is then lost only if the machine stalls for nearly the whole period.
     """
     settings.LEASEQUEUE = {**SETTINGS, "LEASE": LEASE, "SAFETY_BUFFER": 0.5}
     monkeypatch.setattr(os, "environ", worker_environment(settings.LEASEQUEUE))
     monkeypatch.setattr(lease_table, "_PART", 10)
 
 
-def outlives_its_lease(job):
-    """Wait until a job has run for longer than one lease, and is on another."""
+def wait_past_first_lease(job):
+    """Wait until the job's lease has been extended by more than a full lease period."""
     first = row(job)["processing_until"]
     eventually(lambda: row(job)["processing_until"] > first + timedelta(seconds=LEASE))
 
 
-def test_054_067_a_job_may_take_longer_than_its_lease(brief, announcement):
-    """It has no time limit; another worker, which looks for lost jobs, leaves it alone."""
+def test_job_may_run_longer_than_its_lease(short_leases, announcement):
+    """The job has no time limit, and another worker doesn't recover it as lost."""
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     worker = Supervisor(options(), DrainProgress())
     with in_thread(worker.run):
         announcement.wait()
-        outlives_its_lease(job)
+        wait_past_first_lease(job)
         InProcess(options(drain=True), DrainProgress()).run()
         assert row(job)["status"] == Status.RUNNING
         announcement.release()
@@ -83,22 +83,22 @@ def test_054_067_a_job_may_take_longer_than_its_lease(brief, announcement):
     assert (row(job)["claims"], row(job)["recoveries"]) == (1, 0)
 
 
-def test_055_a_job_that_holds_the_interpreter_keeps_its_lease(brief, announcement):
+def test_job_that_holds_the_gil_keeps_its_lease(short_leases, announcement):
     job = worker_tasks.hold_the_interpreter.dispatch(announcement.path).job
     worker = Supervisor(options(threads=1, shutdown_timeout=0), DrainProgress())
     with in_thread(worker.run):
         try:
             announcement.wait()
-            outlives_its_lease(job)
+            wait_past_first_lease(job)
             assert row(job)["claims"] == 1
         finally:
             worker.stop.request(Level.GRACEFUL, "the test is done")
             worker.stop.request(Level.AT_ONCE, "the job would go on for ever")
 
 
-def test_a_lost_lease_is_told_to_the_task_in_the_child(worker_process, announcement):
+def test_lost_lease_is_reported_to_the_task_in_the_child(worker_process, announcement):
     job = worker_tasks.wait_until_lost.dispatch(announcement.path).job
-    # Else a machine that stands still would end it first, and the worker run the job again.
+    # A shorter lease could expire while the machine stalls, and the job would then run again.
     settings = {**SETTINGS, "LEASE": 30, "SAFETY_BUFFER": 1}
     process = worker_process(settings=settings)
     announcement.wait()
@@ -112,12 +112,12 @@ def test_a_lost_lease_is_told_to_the_task_in_the_child(worker_process, announcem
 
 
 @pytest.fixture
-def embedded(monkeypatch):
-    """The environment from which children of this process find its databases."""
+def child_environment(monkeypatch):
+    """Set the environment variables that child processes need to find the test databases."""
     monkeypatch.setattr(os, "environ", worker_environment(SETTINGS))
 
 
-def test_150_in_a_thread_it_works_and_leaves_the_hosts_handlers_alone(embedded):
+def test_supervisor_in_a_thread_leaves_signal_handlers_unchanged(child_environment):
     handlers = [signal.getsignal(n) for n in (signal.SIGTERM, signal.SIGINT)]
     progress = DrainProgress()
     worker = Supervisor(options(processes=2), progress)
@@ -132,9 +132,7 @@ def test_150_in_a_thread_it_works_and_leaves_the_hosts_handlers_alone(embedded):
     assert [row(job)["result"] for job in jobs] == [n + 1 for n in range(10)]
 
 
-def test_a_child_that_can_not_be_started_now_is_started_later(
-    embedded, monkeypatch, caplog
-):
+def test_failed_child_start_is_retried(child_environment, monkeypatch, caplog):
     tries = []
 
     def start(*args):
@@ -151,10 +149,10 @@ def test_a_child_that_can_not_be_started_now_is_started_later(
     assert len(tries) == 2
 
 
-def test_the_next_child_waits_for_no_row_that_can_not_be_given_back(
-    embedded, monkeypatch, announcement
+def test_replacement_child_starts_even_if_release_fails(
+    child_environment, monkeypatch, announcement
 ):
-    verbs = type(Job.objects.all())
+    queryset_class = type(Job.objects.all())
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     worker = Supervisor(options(), DrainProgress())
 
@@ -164,13 +162,13 @@ def test_the_next_child_waits_for_no_row_that_can_not_be_given_back(
     with in_thread(worker.run):
         pid = int(announcement.wait())
         with monkeypatch.context() as patched:
-            patched.setattr(verbs, "release", refuse)
+            patched.setattr(queryset_class, "release", refuse)
             os.kill(pid, signal.SIGKILL)
             eventually(
                 lambda: any(c.name for _, c in worker._pool.children() if c.pid != pid)
             )
             assert row(job)["recoveries"] == 0
-        # Given back at last, and run by the next child.
+        # The release finally succeeds, and the new child runs the job.
         assert int(announcement.wait()) != pid
         announcement.release()
         eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
@@ -178,8 +176,8 @@ def test_the_next_child_waits_for_no_row_that_can_not_be_given_back(
         worker.stop.request(Level.GRACEFUL, "the test is done")
 
 
-def test_a_child_that_does_not_leave_is_killed_in_the_end(embedded, monkeypatch):
-    """Even one whose own time to leave would not be over for long."""
+def test_child_that_does_not_exit_is_killed(child_environment, monkeypatch):
+    """The supervisor kills the child even if the child's own exit deadline is still far off."""
     monkeypatch.setattr(supervisor, "GIVING_BACK", 0.1)
     job = worker_tasks.start_a_thread_that_stays.dispatch().job
     worker = Supervisor(options(shutdown_timeout=0), DrainProgress())
@@ -191,9 +189,9 @@ def test_a_child_that_does_not_leave_is_killed_in_the_end(embedded, monkeypatch)
     assert child._process.wait(60) == -signal.SIGKILL
 
 
-def test_leaving_child_has_the_shutdown_timeout_for_its_log():
+def test_exiting_child_gets_shutdown_timeout_to_flush_its_log():
     worker = Supervisor(options(shutdown_timeout=600), DrainProgress())
-    worker._wakeup.close()  # it never runs
+    worker._wakeup.close()  # The supervisor is never run.
     child, before = SimpleNamespace(), clock.now()
     worker._handle(None, child, {"do": "leaving"})
     assert child.kill_at > before + 600
@@ -201,7 +199,7 @@ def test_leaving_child_has_the_shutdown_timeout_for_its_log():
 
 def test_child_that_stalls_before_it_is_ready_is_replaced():
     worker = Supervisor(options(), DrainProgress())
-    worker._wakeup.close()  # it never runs
+    worker._wakeup.close()  # The supervisor is never run.
     place = child_pool.ChildPlace(1, None)
     child = place.child = Mock(kill_at=None, started_at=clock.now())
     child.name = None
@@ -209,27 +207,31 @@ def test_child_that_stalls_before_it_is_ready_is_replaced():
     assert (place.child, place.retired) == (None, [child])
 
 
-def test_only_a_child_that_stays_is_told_of_a_killed_run():
-    """One that was told to stop may not look any more at what it hears."""
-    worker, told = Supervisor(options(), DrainProgress()), []
-    worker._wakeup.close()  # it never runs
+def test_killed_run_is_reported_only_to_a_child_that_is_not_stopping():
+    """A child that was asked to stop may no longer read its messages."""
+    worker, notified = Supervisor(options(), DrainProgress()), []
+    worker._wakeup.close()  # The supervisor is never run.
 
     def child(name, **given):
         given = {"name": name, "is_leaving": False, "was_told": False, **given}
-        return None, SimpleNamespace(tell=lambda _: told.append(name), **given)
+        return None, SimpleNamespace(tell=lambda _: notified.append(name), **given)
 
-    there = [child(None), child("let go", was_told=True), child("l", is_leaving=True)]
-    worker._pool.children = lambda: there
+    children = [
+        child(None),
+        child("let go", was_told=True),
+        child("l", is_leaving=True),
+    ]
+    worker._pool.children = lambda: children
     worker._untold.append(KilledRun(1, 1, Cancelled()))
     worker._tell_killed()
-    assert told == []
-    there.append(child("stays"))
+    assert notified == []
+    children.append(child("stays"))
     for _ in range(2):
         worker._tell_killed()
-    assert told == ["stays"]
+    assert notified == ["stays"]
 
 
-def test_no_signal_comes_before_the_child_has_said_how_it_takes_it(monkeypatch):
+def test_signals_are_blocked_while_a_child_is_spawned(monkeypatch):
     masks = []
 
     def note(*args, **kwargs):
@@ -243,23 +245,23 @@ def test_no_signal_comes_before_the_child_has_said_how_it_takes_it(monkeypatch):
     assert signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, ())
 
 
-def test_a_stop_is_over_before_kubernetes_kills_whether_the_database_answers_or_not(
+def test_shutdown_fits_in_kubernetes_grace_period(
     monkeypatch,
 ):
-    """It does so 30 seconds after its SIGTERM, if nothing else is set."""
+    """By default Kubernetes kills 30 seconds after SIGTERM, even if the database is unreachable."""
     with override_settings(LEASEQUEUE={}):
         until_killed = conf.shutdown_timeout + stopping.GRACE
     assert until_killed + stopping.GIVING_BACK < 30
     worker, waits = Supervisor(options(), DrainProgress()), []
-    worker._wakeup.close()  # it never runs
+    worker._wakeup.close()  # The supervisor is never run.
     monkeypatch.setattr(worker._keeper, "close", waits.append)
     worker._leave_at = clock.now() + 0.5
     worker._end()
     assert waits[0] <= 0.5
 
 
-def test_a_stop_counts_while_children_are_being_started(embedded, monkeypatch):
-    """No more are, and those that have not come to work yet are not waited for."""
+def test_stop_request_while_children_are_starting(child_environment, monkeypatch):
+    """No further children are started, and those that aren't ready yet are killed."""
     children = []
 
     def start(*args):
@@ -285,7 +287,7 @@ def test_a_drain_gives_up_if_no_child_can_be_started(monkeypatch):
 
 
 def open_files():
-    """Return this process's descriptors, without those that only wait to be collected."""
+    """Return this process's open file descriptors after running the garbage collector."""
     gc.collect()
     return set(os.listdir("/proc/self/fd"))
 
@@ -302,7 +304,9 @@ def test_a_failed_start_leaves_no_descriptors_open(monkeypatch):
     assert open_files() <= before
 
 
-def test_a_start_that_fails_half_way_leaves_nothing_behind(monkeypatch, embedded):
+def test_partly_failed_start_leaks_no_process_or_descriptor(
+    monkeypatch, child_environment
+):
     pipes, real = [], os.pipe
 
     def pipe():
@@ -335,8 +339,8 @@ def test_a_start_that_fails_half_way_leaves_nothing_behind(monkeypatch, embedded
     assert open_files() <= before
 
 
-def test_an_error_of_its_own_ends_the_children_too(embedded, monkeypatch):
-    """What the supervisor does not survive, its children notice by their pipes."""
+def test_children_exit_when_the_supervisor_crashes(child_environment, monkeypatch):
+    """The children detect the supervisor's failure through their closed pipes."""
     worker = Supervisor(options(processes=1), DrainProgress())
     children = []
 

@@ -1,4 +1,4 @@
-"""The test kit, within a TestCase's transaction, which is where most tests are."""
+"""Tests for django_leasequeue.testing, mostly inside a transaction as in a TestCase."""
 
 import contextlib
 from datetime import timedelta
@@ -31,64 +31,69 @@ from tests.models import Effect
 from tests.support.helpers import in_thread
 from tests.support.tasks import testing_tasks as tasks
 
-# A transaction of the test's own, as TestCase makes it, unless the name says otherwise.
+# Unless its name says otherwise, each test runs inside a transaction, as in a TestCase.
 
 
 @pytest.fixture(autouse=True)
-def known(settings):
+def use_test_task_settings(settings):
     settings.LEASEQUEUE = tasks.SETTINGS
     tasks.CALLS.clear()
 
 
-def words(ran):
-    return [one.word for one in ran]
+def outcome_labels(ran):
+    return [run.word for run in ran]
 
 
 # --- run_jobs
 
 
-def test_jobs_are_run_in_their_order():
-    """By priority, plain and async, and what jobs dispatch besides."""
+def test_jobs_run_in_priority_order():
+    """This covers sync and async tasks, and the jobs that they dispatch."""
     tasks.note.dispatch("last")
     tasks.note_soon.using(priority=5).dispatch("first")
     tasks.dispatch_more.using(priority=3).dispatch(1)
     ran = run_jobs()
     assert tasks.CALLS == ["first", 1, "last", 0]
-    assert words(ran) == ["succeeded"] * 4
+    assert outcome_labels(ran) == ["succeeded"] * 4
     assert ran[0].job.result == "first"
     assert ran[0].job.attempts == 1
     assert run_jobs() == []
 
 
-def test_outside_of_a_transaction_too(transactional_db):
+def test_run_jobs_outside_a_transaction(transactional_db):
     tasks.effect_with_success.dispatch("a")
     tasks.two_steps.dispatch("b")
-    assert words(run_jobs()) == ["succeeded"] * 2
+    assert outcome_labels(run_jobs()) == ["succeeded"] * 2
     assert Effect.objects.count() == 3
 
 
 @pytest.mark.parametrize(
     "mess", [tasks.leave_a_mess, tasks.leave_a_bare_mess, tasks.leave_an_atomic_mess]
 )
-def test_103_the_callers_transaction_is_left_as_it_was(mess):
-    """Case 103: though jobs are run inside it, and one of them breaks what it is in."""
+def test_callers_transaction_is_left_intact(mess):
+    """The jobs run inside the caller's transaction, and one of them causes a database error."""
     Effect.objects.create(name="before")
-    own, savepoints = connection.connection, list(connection.savepoint_ids)
+    driver_connection, savepoints = (
+        connection.connection,
+        list(connection.savepoint_ids),
+    )
     with transaction.atomic():
         Effect.objects.create(name="inside")
         mess.dispatch("broken")
         tasks.note.dispatch("after it")
-        assert words(run_jobs(raises=False)) == ["failed", "succeeded"]
+        assert outcome_labels(run_jobs(raises=False)) == ["failed", "succeeded"]
         assert tasks.CALLS == ["broken", "after it"]
-        assert connection.connection is own and not connection.needs_rollback
+        assert (
+            connection.connection is driver_connection and not connection.needs_rollback
+        )
         transaction.set_rollback(True)
     assert connection.savepoint_ids == savepoints
     assert [effect.name for effect in Effect.objects.all()] == ["before"]
     assert not Job.objects.exists()
 
 
-def test_a_callback_breaks_nothing_and_has_its_commit():
-    """Outside of a TestCase its statements are each committed as they end."""
+def test_callback_is_isolated_and_its_on_commit_hooks_run():
+    """Outside a TestCase, a callback runs in autocommit mode."""
 
     def end_badly(ended):
         transaction.on_commit(lambda: tasks.CALLS.append("at its commit"))
@@ -98,8 +103,8 @@ def test_a_callback_breaks_nothing_and_has_its_commit():
         transaction.on_commit(lambda: tasks.note.dispatch("at its commit"))
 
     def run(callback):
-        with_name(lambda: None, name="kit.ends", on_success=callback).dispatch()
-        return words(run_jobs())
+        register_task(lambda: None, name="kit.ends", on_success=callback).dispatch()
+        return outcome_labels(run_jobs())
 
     assert run(end_badly) == ["succeeded"]
     assert tasks.CALLS == ["of the callback"]
@@ -108,46 +113,48 @@ def test_a_callback_breaks_nothing_and_has_its_commit():
     assert tasks.CALLS == ["of the callback", "at its commit"]
 
 
-def break_and_handle():
-    """Meet an error of the database, outside of an atomic block, and go on."""
+def suppress_integrity_error():
+    """Cause a database error outside an atomic block and suppress it."""
     first = Effect.objects.create(name="of a hook")
     with contextlib.suppress(IntegrityError):
         Effect.objects.create(pk=first.pk, name="of a hook")
 
 
-def test_what_was_given_to_on_commit_breaks_nothing():
+def test_database_error_in_on_commit_hook_is_isolated():
     def at_its_commit(*_):
-        transaction.on_commit(break_and_handle)
+        transaction.on_commit(suppress_integrity_error)
 
     for options in ({}, {"atomic": True, "timeout": 60}):
-        with_name(at_its_commit, on_success=at_its_commit, **options).dispatch()
-        assert words(run_jobs()) == ["succeeded"]
+        register_task(at_its_commit, on_success=at_its_commit, **options).dispatch()
+        assert outcome_labels(run_jobs()) == ["succeeded"]
     assert not Effect.objects.exists()
 
 
 @pytest.mark.parametrize("options", [{}, {"atomic": True, "timeout": 60}])
-def test_a_receiver_of_the_start_breaks_nothing(options):
+def test_database_error_in_job_started_receiver_is_isolated(options):
     def receive(**_):
-        break_and_handle()
+        suppress_integrity_error()
 
-    made = with_name(lambda: Effect.objects.create(name="of the task").name, **options)
+    made = register_task(
+        lambda: Effect.objects.create(name="of the task").name, **options
+    )
     made.dispatch()
     job_started.connect(receive)
     try:
-        assert words(run_jobs()) == ["succeeded"]
+        assert outcome_labels(run_jobs()) == ["succeeded"]
     finally:
         job_started.disconnect(receive)
     assert [effect.name for effect in Effect.objects.all()] == ["of the task"]
 
 
-def test_what_a_task_does_at_its_commit_is_done_once():
-    """Though the test captures what was given to on_commit, too."""
+def test_on_commit_hook_of_task_runs_once_inside_capture_jobs():
+    """capture_jobs() also runs on_commit() hooks, but must not repeat those of the task."""
     with capture_jobs() as jobs:
         tasks.dispatch_at_commit.dispatch("x")
-        assert words(run_jobs()) == ["succeeded"] * 2
+        assert outcome_labels(run_jobs()) == ["succeeded"] * 2
         transaction.on_commit(lambda: tasks.note.dispatch("of the test"))
     assert [job.args for job in jobs] == [["x"], ["x"], ["of the test"]]
-    assert words(run_jobs()) == ["succeeded"]
+    assert outcome_labels(run_jobs()) == ["succeeded"]
 
 
 @pytest.mark.django_db(databases=["default", "other"])
@@ -156,16 +163,16 @@ def test_an_atomic_task_may_break_the_transaction_of_another_database():
         first = Effect.objects.using("other").create(name="x")
         Effect.objects.using("other").create(pk=first.pk, name="x")
 
-    with_name(write_elsewhere, atomic=True, timeout=60).dispatch()
-    assert words(run_jobs(raises=False)) == ["failed"]
+    register_task(write_elsewhere, atomic=True, timeout=60).dispatch()
+    assert outcome_labels(run_jobs(raises=False)) == ["failed"]
     assert not Effect.objects.using("other").exists()
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_a_transaction_that_the_test_broke_itself_stays_so():
+def test_transaction_broken_by_the_test_stays_broken():
     transaction.set_rollback(True, using="other")
     tasks.note.dispatch("x")
-    assert words(run_jobs()) == ["succeeded"]
+    assert outcome_labels(run_jobs()) == ["succeeded"]
     assert transaction.get_rollback(using="other")
 
 
@@ -185,7 +192,7 @@ def test_failures_are_raised_with_their_traceback():
     assert "in fail" in caught.value.__notes__[0]
     assert tasks.CALLS == ["after it"]
     tasks.fail.dispatch("again")
-    assert words(run_jobs(raises=False)) == ["failed"]
+    assert outcome_labels(run_jobs(raises=False)) == ["failed"]
 
 
 def test_queues():
@@ -197,17 +204,17 @@ def test_queues():
 
 
 @pytest.mark.parametrize("limit", [5, 0])
-def test_jobs_without_end(limit):
+def test_run_jobs_raises_when_limit_is_exceeded(limit):
     tasks.dispatch_more.dispatch(9)
     with pytest.raises(AssertionError, match=f"after {limit} runs; .*dispatch_more"):
         run_jobs(limit=limit)
 
 
 def test_callbacks_and_signals():
-    told = []
+    settled_ids = []
 
     def receive(claimed, outcome, **kwargs):
-        told.append(claimed.id)
+        settled_ids.append(claimed.id)
 
     job_settled.connect(receive)
     try:
@@ -215,59 +222,59 @@ def test_callbacks_and_signals():
         run_jobs()
     finally:
         job_settled.disconnect(receive)
-    assert told == [job.pk]
+    assert settled_ids == [job.pk]
 
 
 @pytest.mark.parametrize("atomic", [False, True])
-def test_what_a_task_does_at_its_commit(atomic):
-    """A TestCase never commits; a rollback of the task's own undoes what was in it."""
-    task = with_name(
+def test_on_commit_hooks_of_a_task_are_run(atomic):
+    """A TestCase never commits, so run_jobs() runs the hooks, except those the task rolled back."""
+    task = register_task(
         tasks.dispatch_at_commit.options.func,
         atomic=atomic,
         timeout=60,
         name="kit.late",
     )
     task.dispatch("x")
-    assert words(run_jobs()) == ["succeeded"] * 2
+    assert outcome_labels(run_jobs()) == ["succeeded"] * 2
     assert tasks.CALLS == ["x"]
 
 
-def test_an_atomic_task_that_fails_leaves_nothing():
+def test_failed_atomic_task_is_rolled_back():
     def fail_after_all():
         tasks.make_effect("x")
         raise ValueError
 
-    with_name(fail_after_all, atomic=True, timeout=60).dispatch()
-    assert words(run_jobs(raises=False)) == ["failed"]
+    register_task(fail_after_all, atomic=True, timeout=60).dispatch()
+    assert outcome_labels(run_jobs(raises=False)) == ["failed"]
     assert not Effect.objects.exists()
 
 
 # --- The clock
 
 
-def test_retries_and_delays_in_their_time():
+def test_through_runs_retries_and_delayed_jobs_in_order():
     tasks.third_time.dispatch("again")
     tasks.note.using(delay=900).dispatch("between")
     tasks.note.using(delay=timedelta(days=1)).dispatch("never")
-    assert words(run_jobs()) == ["to be retried"]
+    assert outcome_labels(run_jobs()) == ["to be retried"]
     ran = run_jobs(through=timedelta(hours=1))
     assert tasks.CALLS == ["again", "again", "between", "again"]
-    assert words(ran) == ["to be retried", "succeeded", "succeeded"]
+    assert outcome_labels(ran) == ["to be retried", "succeeded", "succeeded"]
     started = ran[0].job.started_at
     assert timedelta(0) <= ran[0].job.last_attempted_at - started
     assert ran[-1].job.finished_at - started >= timedelta(seconds=1200)
-    # By then the clock is what it was.
+    # The clock is restored when run_jobs() returns.
     assert tasks.note.dispatch("now").job.created_at < ran[-1].job.finished_at
 
 
-def test_a_clock_for_a_whole_block():
+def test_moving_clock_context_manager():
     with moving_clock() as clock:
         tasks.snooze_once.dispatch("x")
-        assert words(run_jobs()) == ["snoozed"]
+        assert outcome_labels(run_jobs()) == ["snoozed"]
         clock.move(3000)
         assert run_jobs() == []
         clock.move(timedelta(seconds=601))
-        assert words(run_jobs(through=60)) == ["succeeded"]
+        assert outcome_labels(run_jobs(through=60)) == ["succeeded"]
         assert clock.ahead == timedelta(seconds=3661)
         with moving_clock() as same:
             assert same is clock
@@ -280,7 +287,7 @@ def test_a_clock_for_a_whole_block():
             assert thread.result() is not clock
 
 
-def test_windows_of_dedup_ids(jobs_clock):  # noqa: F811
+def test_moving_clock_expires_dedup_window(jobs_clock):  # noqa: F811
     once = tasks.note.using(dedup=Dedup("x", ttl=60))
     assert [once.dispatch("a").outcome for _ in range(2)] == ["added", "skipped"]
     jobs_clock.move(61)
@@ -288,19 +295,19 @@ def test_windows_of_dedup_ids(jobs_clock):  # noqa: F811
 
 
 def test_schedules():
-    """Only if asked for: the tests of other things need none."""
+    """Schedules fire only with `schedules=True`, because most tests don't need them."""
 
     def tick():
         tasks.CALLS.append("tick")
 
-    with_name(tick, schedule=every(minutes=10))
+    register_task(tick, schedule=every(minutes=10))
     run_jobs(through=timedelta(hours=1))
     assert tasks.CALLS == []
     with moving_clock() as clock:
         run_jobs(schedules=True)
         ran = run_jobs(schedules=True, through=timedelta(minutes=35))
         assert tasks.CALLS == ["tick"] * 3
-        ticks = [one.job.tick for one in ran]
+        ticks = [run.job.tick for run in ran]
         assert {b - a for a, b in pairwise(ticks)} == {timedelta(minutes=10)}
         clock.move(timedelta(minutes=9))
         assert len(run_jobs(schedules=True)) == 1
@@ -313,11 +320,11 @@ def test_jobs_after_a_group():
     assert tasks.CALLS == ["in it", "after"]
 
 
-# --- What was dispatched
+# --- capture_jobs and assert_dispatched
 
 
 def test_capture_jobs():
-    """Those of the block, by commits that a TestCase never makes, too."""
+    """The jobs dispatched in the block are captured, including those from on_commit() hooks."""
     tasks.note.dispatch("before")
     with capture_jobs() as jobs:
         tasks.note.dispatch("in it")
@@ -343,7 +350,7 @@ def test_assert_dispatched():
 
 
 @pytest.mark.parametrize(
-    ("given", "why"),
+    ("arguments", "why"),
     [
         ({"args": ["c"]}, r"not dispatched with args=\['c'\]"),
         ({"times": 2}, "not dispatched 2 times but 1"),
@@ -352,15 +359,15 @@ def test_assert_dispatched():
     ],
     ids=str,
 )
-def test_what_was_not_dispatched(given, why):
-    """The message lists what was."""
+def test_assert_dispatched_failure_message(arguments, why):
+    """The message lists the jobs that were dispatched."""
     job = tasks.note.dispatch("a").job
     with pytest.raises(AssertionError, match=why) as caught:
-        assert_dispatched(tasks.note, **given)
-    assert ("jobs" in given) or f"job {job.pk}: args=['a']" in str(caught.value)
+        assert_dispatched(tasks.note, **arguments)
+    assert ("jobs" in arguments) or f"job {job.pk}: args=['a']" in str(caught.value)
 
 
-def test_arguments_that_could_never_be():
+def test_assert_dispatched_rejects_invalid_arguments():
     tasks.note.dispatch("a")
     with pytest.raises(TypeError, match="fit"):
         assert_dispatched(tasks.note, ["a", "b", "c"])
@@ -368,11 +375,11 @@ def test_arguments_that_could_never_be():
         assert_dispatched(tasks.note, times=0, queu="mail")
 
 
-def test_queues_as_a_list_and_misspelt():
+def test_run_jobs_with_misspelled_queue():
     tasks.note.using(queue="mail").dispatch("a")
     with pytest.raises(ValueError, match=r"the queue 'mial'\. Check the"):
         run_jobs(queues="mial")
-    assert [one.word for one in run_jobs(queues=["mial", "mail"])] == ["succeeded"]
+    assert [run.word for run in run_jobs(queues=["mial", "mail"])] == ["succeeded"]
 
 
 # --- Faults
@@ -389,11 +396,11 @@ def test_queues_as_a_list_and_misspelt():
 )
 @pytest.mark.parametrize("steps", [tasks.two_steps, tasks.two_steps_soon])
 def test_a_crash_between_steps(steps, after, made):
-    """Each step is done once; the run that is cut short counts as no attempt."""
+    """Each step runs once, and the crashed run doesn't count as an attempt."""
     job = steps.dispatch("x").job
     with simulate_crash(after=after) as crash:
         ran = run_jobs()
-    assert words(ran) == ["crashed", "succeeded"]
+    assert outcome_labels(ran) == ["crashed", "succeeded"]
     assert crash.happened == 1
     assert list(Effect.objects.order_by("pk").values_list("name", flat=True)) == made
     job.refresh_from_db()
@@ -401,11 +408,11 @@ def test_a_crash_between_steps(steps, after, made):
     assert "as the test asked" in job.errors[0]["message"]
 
 
-def test_an_atomic_task_that_crashes_has_done_nothing():
+def test_crashed_atomic_task_is_rolled_back():
     tasks.effect_with_success.dispatch("x")
     with simulate_crash():
         ran = run_jobs()
-    assert words(ran) == ["crashed", "succeeded"]
+    assert outcome_labels(ran) == ["crashed", "succeeded"]
     assert Effect.objects.count() == 1
 
 
@@ -414,35 +421,35 @@ def test_too_many_crashes(settings):
     tasks.note.dispatch("x")
     with simulate_crash(times=3):
         ran = run_jobs(raises=False)
-    assert words(ran) == ["crashed"] * 3 + ["failed"]
+    assert outcome_labels(ran) == ["crashed"] * 3 + ["failed"]
     assert ran[-1].job.errors[-1]["exception_class"].endswith("WorkersLost")
 
 
-def test_a_crash_of_one_task_alone():
+def test_crash_can_be_limited_to_one_task():
     tasks.note.dispatch("x")
     tasks.note_soon.dispatch("y")
     with simulate_crash(task=tasks.note_soon):
         ran = run_jobs()
-    assert [one.task for one in ran if one.word == "crashed"] == [tasks.note_soon.name]
+    assert [run.task for run in ran if run.word == "crashed"] == [tasks.note_soon.name]
 
 
 @pytest.mark.parametrize("simulate", [simulate_crash, simulate_lost_lease])
-def test_what_never_happens_is_told(simulate):
+def test_simulation_fails_if_its_trigger_is_never_reached(simulate):
     tasks.note.dispatch("x")
     why = "did not reach .* The runs reached 'start', 'run'"
     with pytest.raises(AssertionError, match=why), simulate(after="no such step"):
         run_jobs()
     tasks.note.dispatch("y")
-    assert words(run_jobs()) == ["succeeded"]
+    assert outcome_labels(run_jobs()) == ["succeeded"]
 
 
 @pytest.mark.parametrize("after", ["start", "run"])
 def test_a_lost_lease(after):
-    """The run knows, its outcome is refused by the database, and the job runs again."""
+    """The task sees the lost lease, its outcome is refused, and the job runs again."""
     job = tasks.checked.dispatch("x").job
     with simulate_lost_lease(after=after):
         ran = run_jobs()
-    assert words(ran) == ["lost", "succeeded"]
+    assert outcome_labels(ran) == ["lost", "succeeded"]
     assert [("x", after == "start"), ("x", False)] == tasks.CALLS
     assert Effect.objects.count() == (1 if after == "start" else 2)
     job.refresh_from_db()
@@ -453,7 +460,7 @@ def test_a_lease_that_is_lost_at_a_step():
     tasks.two_steps.dispatch("x")
     with simulate_lost_lease(after="first"):
         ran = run_jobs()
-    assert words(ran) == ["lost", "succeeded"]
+    assert outcome_labels(ran) == ["lost", "succeeded"]
     assert Effect.objects.count() == 2
 
 
@@ -466,27 +473,27 @@ def test_a_lease_that_is_lost_at_a_step():
     ids=str,
 )
 def test_idempotent_tasks(task):
-    """By looking first, by being atomic, by steps, by doing nothing."""
+    """The tasks are idempotent by checking first, being atomic, using steps, or not writing."""
     job = assert_idempotent(task, ["x"])
     assert (job.status, job.claims) == (Status.SUCCEEDED, 2)
 
 
-def test_a_task_that_does_harm():
+def test_assert_idempotent_detects_duplicate_rows():
     with pytest.raises(AssertionError, match=r"tests\.Effect \d+ was created"):
         assert_idempotent(tasks.effect_each_time, ["x"])
     assert_idempotent(tasks.effect_each_time, ["x"], ignore=["tests.Effect"])
 
 
-def test_changes_and_mails_are_seen():
+def test_assert_idempotent_detects_updates_and_emails():
     Effect.objects.create(name="x", pid=1)
 
-    @with_name
+    @register_task
     def count_up():
         effect = Effect.objects.get()
         effect.pid += 1
         effect.save()
 
-    @with_name
+    @register_task
     def send():
         mail.outbox.append("a mail")
 
@@ -498,17 +505,17 @@ def test_changes_and_mails_are_seen():
         assert_idempotent(send)
 
 
-def with_name(function, **options):
+def register_task(function, **options):
     function.__module__ = "tests.support.tasks.testing_tasks"
     return task(**{"name": f"kit.{function.__name__}", **options})(function)
 
 
 @pytest.fixture(autouse=True)
-def own_tasks(monkeypatch):
+def isolated_registry(monkeypatch):
     monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
 
 
-def test_a_task_that_fails_is_told():
+def test_assert_idempotent_reports_failing_task():
     with pytest.raises(JobFailed):
         assert_idempotent(tasks.fail, ["x"])
     with pytest.raises(AssertionError, match="to be retried"):
@@ -518,8 +525,8 @@ def test_a_task_that_fails_is_told():
 # --- Fixtures
 
 
-def test_the_fixtures(run_jobs_fixture, capture_jobs_fixture):  # noqa: F811
+def test_pytest_fixtures(run_jobs_fixture, capture_jobs_fixture):  # noqa: F811
     with capture_jobs_fixture() as jobs:
         tasks.note.dispatch("x")
-    assert words(run_jobs_fixture()) == ["succeeded"]
+    assert outcome_labels(run_jobs_fixture()) == ["succeeded"]
     assert len(jobs) == Job.objects.count() == 1

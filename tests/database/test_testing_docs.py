@@ -1,4 +1,4 @@
-"""The Python of docs/testing.md is run: its tests pass, in a TestCase as they stand."""
+"""Tests that the example tests in docs/testing.md pass as written."""
 
 import sys
 import unittest
@@ -17,7 +17,7 @@ TEXT = (ROOT / "docs/testing.md").read_text()
 
 @pytest.fixture
 def module(monkeypatch, settings):
-    """Where the snippets are run: a module that workers would find."""
+    """Execute the page's examples in a module that workers would discover."""
     monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
     if django.VERSION >= (6, 1):
         backend = "django.core.mail.backends.locmem.EmailBackend"
@@ -36,7 +36,7 @@ def module(monkeypatch, settings):
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("name", ["OrderTests", "FulfilTests"])
-def test_the_test_cases(module, name):
+def test_testcase_examples(module, name):
     suite = unittest.defaultTestLoader.loadTestsFromTestCase(getattr(module, name))
     result = unittest.TestResult()
     suite.run(result)
@@ -44,5 +44,5 @@ def test_the_test_cases(module, name):
     assert result.errors == result.failures == []
 
 
-def test_the_fixtures(module):
+def test_pytest_fixture_example(module):
     module.test_a_receipt(run_jobs, capture_jobs)

@@ -1,4 +1,4 @@
-"""Time limits: what the database, its connections and the jobs beside see of them."""
+"""Tests for the effect of task timeouts on transactions, connections and concurrent jobs."""
 
 import threading
 from datetime import timedelta
@@ -32,21 +32,23 @@ from tests.support.workers import options
 pytestmark = pytest.mark.django_db(transaction=True)
 
 TIMED_OUT = "django_leasequeue.exceptions.JobTimeout"
-SOON = 0.05
+SHORT_TIMEOUT = 0.05
 
 
 @pytest.fixture
 def deadlines():
-    made = Deadlines()
-    yield made
-    made.close()
+    instance = Deadlines()
+    yield instance
+    instance.close()
 
 
-def limited(job, deadlines):
-    return JobContext(job, None, threading.Event(), RunTimeLimit(SOON, deadlines))
+def context_with_timeout(job, deadlines):
+    return JobContext(
+        job, None, threading.Event(), RunTimeLimit(SHORT_TIMEOUT, deadlines)
+    )
 
 
-def loop():
+def busy_loop():
     until = clock.now() + DEADLINE
     while clock.now() < until:
         pass
@@ -55,16 +57,16 @@ def loop():
 # --- The task's own writes and connections
 
 
-def test_an_atomic_task_that_times_out_leaves_nothing(deadlines):
+def test_atomic_task_that_times_out_is_rolled_back(deadlines):
     def write_then_loop():
         Effect.objects.create(name="written")
-        loop()
+        busy_loop()
 
     JobFactory(task=NAME, args=[])
     job = claim()
-    with registered(write_then_loop, atomic=True, timeout=SOON):
+    with registered(write_then_loop, atomic=True, timeout=SHORT_TIMEOUT):
         ended = atomic.run_and_settle(
-            job, limited(job, deadlines), using="default", settle=None
+            job, context_with_timeout(job, deadlines), using="default", settle=None
         )
     assert ended.settled is None
     assert ended.outcome.error["exception_class"] == TIMED_OUT
@@ -72,8 +74,8 @@ def test_an_atomic_task_that_times_out_leaves_nothing(deadlines):
     assert row(job)["status"] == Status.RUNNING
 
 
-def test_an_atomic_task_that_returns_too_late_leaves_nothing():
-    """Where nothing interrupts it."""
+def test_atomic_task_that_returns_too_late_is_rolled_back():
+    """No deadline thread interrupts the task in this test."""
 
     def write_too_late(context):
         Effect.objects.create(name="written")
@@ -81,19 +83,22 @@ def test_an_atomic_task_that_returns_too_late_leaves_nothing():
 
     JobFactory(task=NAME, args=[])
     job = claim()
-    with registered(write_too_late, atomic=True, timeout=SOON, takes_context=True):
+    with registered(
+        write_too_late, atomic=True, timeout=SHORT_TIMEOUT, takes_context=True
+    ):
         ended = atomic.run_and_settle(
-            job, limited(job, None), using="default", settle=None
+            job, context_with_timeout(job, None), using="default", settle=None
         )
     assert isinstance(ended.outcome, Failed)
     assert not Effect.objects.exists()
 
 
-def test_the_next_job_of_the_thread_gets_connections_that_work(
+def test_next_job_gets_working_connections_after_a_timeout(
     deadlines, caplog, monkeypatch
 ):
-    """The first was interrupted in its transaction, perhaps in a statement."""
-    # Not while it connects, if the machine stands still then: no thread could close that one.
+    """The previous job was interrupted inside a transaction, possibly during a statement."""
+    # Connect before the run. If the machine stalled and the interrupt arrived while
+    # connecting, no thread could close that connection.
     monkeypatch.setitem(connection.settings_dict, "CONN_MAX_AGE", None)
 
     def count_for_ever():
@@ -103,8 +108,9 @@ def test_the_next_job_of_the_thread_gets_connections_that_work(
 
     def count():
         until = clock.now() + DEADLINE
-        # By one cursor. To get one, Django takes a lock, which Python 3.14 may leave locked if the
-        # interruption comes between its __enter__ and the block.
+        # Reuse one cursor. Django takes a lock to create a cursor, and Python 3.14 may
+        # leave that lock held if the interrupt arrives between its __enter__() and the
+        # body of the block.
         with connection.cursor() as cursor:
             while clock.now() < until:
                 cursor.execute("SELECT COUNT(*) FROM tests_effect")
@@ -113,11 +119,11 @@ def test_the_next_job_of_the_thread_gets_connections_that_work(
     def write():
         Effect.objects.create(name="good")
 
-    with registered(count_for_ever, name="tests.counts", timeout=SOON):
+    with registered(count_for_ever, name="tests.counts", timeout=SHORT_TIMEOUT):
         for _ in range(20):
             job = claimed(task="tests.counts")
             connection.ensure_connection()
-            outcome = runner.run(job, limited(job, deadlines))
+            outcome = runner.run(job, context_with_timeout(job, deadlines))
             assert outcome.error["exception_class"] == TIMED_OUT
             assert connection.connection is None
             assert not connection.in_atomic_block
@@ -128,24 +134,24 @@ def test_the_next_job_of_the_thread_gets_connections_that_work(
     assert "also left a transaction open" not in caplog.text
 
 
-def test_a_transaction_around_the_run_is_left_alone(deadlines):
-    """As when a test runs a job."""
+def test_timeout_leaves_enclosing_transaction_intact(deadlines):
+    """A job runs inside an enclosing transaction when a test runs it, for example."""
 
     def nest():
         with transaction.atomic():
             Effect.objects.create(name="inside")
-            loop()
+            busy_loop()
 
     job = claimed()
     with transaction.atomic():
         Effect.objects.create(name="outside")
-        with registered(nest, timeout=SOON):
-            runner.run(job, limited(job, deadlines))
+        with registered(nest, timeout=SHORT_TIMEOUT):
+            runner.run(job, context_with_timeout(job, deadlines))
         assert [effect.name for effect in Effect.objects.all()] == ["outside"]
 
 
-def test_in_process_a_late_result_does_not_count(announcement, settings):
-    """Nothing can end the C call, so it goes on to its end; then its run has timed out."""
+def test_in_process_worker_discards_late_result(announcement, settings):
+    """The C call can't be interrupted, so it completes and the run then fails with a timeout."""
     settings.LEASEQUEUE = timeout_tasks.SETTINGS
     job = timeout_tasks.read_in_c.dispatch(announcement.path).job
     progress = DrainProgress()
@@ -166,22 +172,22 @@ def test_in_process_a_late_result_does_not_count(announcement, settings):
     assert values["errors"][0]["exception_class"] == TIMED_OUT
 
 
-# --- In place of a process that was killed
+# --- Settling on behalf of a killed process
 
 
-def overdue(job, wait=None):
-    """A run of this job that was ended with its process."""
+def timed_out_run(job, wait=None):
+    """Return a timed-out run of the job whose process was killed."""
     run = TimedRun(job.processing_token, job.id, 30.0, clock.now() - 5.2, wait)
     return TimedOutRun(run, 35.2)
 
 
-def settled(job, wait=None):
-    return overdue(job, wait).settle("default")[0].value
+def settle_timed_out(job, wait=None):
+    return timed_out_run(job, wait).settle("default")[0].value
 
 
-def test_the_job_has_failed_with_an_attempt():
+def test_killed_run_fails_the_job_and_counts_an_attempt():
     job = JobFactory(leased=True, claims=3, worker="host:1")
-    verdict, killed = overdue(job).settle("default")
+    verdict, killed = timed_out_run(job).settle("default")
     assert verdict.value == "written"
     assert isinstance(killed.outcome, Failed)
     values = row(job)
@@ -197,10 +203,10 @@ def test_the_job_has_failed_with_an_attempt():
     assert (error["attempt"], error["worker"]) == (1, "host:1")
 
 
-def test_the_job_runs_again_after_its_wait():
+def test_killed_run_is_retried_after_its_delay():
     before = [describe_death("before", attempt=1, worker="w", at=JobFactory().run_at)]
     job = JobFactory(leased=True, attempts=1, max_attempts=3, errors=before)
-    _, killed = overdue(job, wait=60.0).settle("default")
+    _, killed = timed_out_run(job, wait=60.0).settle("default")
     assert isinstance(killed.outcome, RetryLater)
     job.refresh_from_db()
     assert (job.status, job.attempts) == (Status.PENDING, 2)
@@ -208,10 +214,10 @@ def test_the_job_runs_again_after_its_wait():
     assert job.run_at - job.last_attempted_at > timedelta(seconds=60)
 
 
-def test_the_error_bears_the_databases_present_time():
-    """Not that of the claim, when the run was far from over."""
+def test_error_has_the_current_database_time():
+    """The error must not carry the time of the claim, which is long before the run ended."""
     job = JobFactory(leased=True)
-    settled(job)
+    settle_timed_out(job)
     job.refresh_from_db()
     assert job.errors[0]["at"] > job.last_attempted_at.isoformat()
 
@@ -225,20 +231,20 @@ def test_the_error_bears_the_databases_present_time():
     ],
     ids=["it ended at the last moment", "another worker has it", "it was given back"],
 )
-def test_what_the_row_says_already_stays(fields):
-    mine = JobFactory.build(leased=True)
+def test_job_no_longer_held_by_the_killed_run_is_unchanged(fields):
+    stale_job = JobFactory.build(leased=True)
     if fields.pop("last_token", None):
-        fields["last_token"] = mine.processing_token
+        fields["last_token"] = stale_job.processing_token
     job = JobFactory(**fields)
     before = row(job)
-    mine.id = job.id
-    assert settled(mine) == "lost"
+    stale_job.id = job.id
+    assert settle_timed_out(stale_job) == "lost"
     assert row(job) == before
 
 
 @pytest.mark.parametrize("outcome", [Succeeded("1"), Cancelled()])
-def test_what_its_process_commits_meanwhile_stays(monkeypatch, outcome):
-    """By then the supervisor has seen the row as running, under the same token."""
+def test_outcome_committed_late_by_the_killed_process_is_kept(monkeypatch, outcome):
+    """The commit lands after the supervisor has read the row as running under the same token."""
     JobFactory()
     job, read = claim(), killed_runs.read_claimed
 
@@ -254,48 +260,48 @@ def test_what_its_process_commits_meanwhile_stays(monkeypatch, outcome):
     assert row(job)["errors"] == []
 
 
-def test_a_lease_that_is_past_is_left_to_the_next_claim():
+def test_expired_lease_is_left_to_the_next_claim():
     job = JobFactory(expired=True)
     before = row(job)
-    assert settled(job) == "lost"
+    assert settle_timed_out(job) == "lost"
     assert row(job) == before
 
 
-def test_a_cancel_that_was_asked_for_comes_before_a_retry():
+def test_cancel_request_takes_precedence_over_retry():
     job = JobFactory(leased=True, cancel_requested_at=JobFactory().run_at)
-    verdict, killed = overdue(job, wait=1.0).settle("default")
+    verdict, killed = timed_out_run(job, wait=1.0).settle("default")
     assert (verdict.value, killed.outcome) == ("written", Cancelled())
     assert row(job)["status"] == Status.CANCELLED
 
 
-def left_behind(*jobs, late):
-    """What a child leaves that ran these jobs under one token, killed for `late`."""
+def orphaned_jobs(*jobs, late):
+    """Return the orphaned jobs of a child that was killed because the `late` jobs timed out."""
     token = jobs[0].processing_token
     for job in jobs:
         job.processing_token = token
         job.save(update_fields=["processing_token"])
     terms = {job.id: Term(300.0, 30.0, clock.now()) for job in jobs}
     holding = Holding(token, "child", 0.0, terms)
-    return OrphanedJobs("child", [holding], None, [overdue(job) for job in late])
+    return OrphanedJobs("child", [holding], None, [timed_out_run(job) for job in late])
 
 
-def test_jobs_beside_it_are_given_back_uncounted():
-    late, beside = JobFactory(leased=True), JobFactory(leased=True, recoveries=1)
-    release = left_behind(late, beside, late=[late])
+def test_other_jobs_of_killed_child_are_released_uncounted():
+    late, other_job = JobFactory(leased=True), JobFactory(leased=True, recoveries=1)
+    release = orphaned_jobs(late, other_job, late=[late])
     release.give_back("default")
     assert release.is_settled
-    assert release.ids == {beside.id}
+    assert release.ids == {other_job.id}
     [killed] = release.take_killed()
     assert (killed.job_id, type(killed.outcome)) == (late.id, Failed)
     assert "in the same process" in release.why
-    values = row(beside)
+    values = row(other_job)
     assert (values["status"], values["attempts"]) == (Status.PENDING, 0)
     assert (values["recoveries"], values["errors"]) == (1, [])
 
 
-def test_several_may_be_overdue_at_once():
+def test_several_runs_may_time_out_together():
     jobs = [JobFactory(leased=True) for _ in range(2)]
-    release = left_behind(*jobs, late=jobs)
+    release = orphaned_jobs(*jobs, late=jobs)
     release.give_back("default")
     assert release.ids == set()
     killed = release.take_killed()
@@ -304,17 +310,17 @@ def test_several_may_be_overdue_at_once():
     assert release.is_settled
 
 
-def test_while_its_row_is_locked_it_is_not_given_back_with_the_others():
+def test_locked_timed_out_job_is_not_released_with_the_others():
     if not connection.features.has_select_for_update:
         pytest.skip("rows can't be locked here")
-    late, beside = JobFactory(leased=True), JobFactory(leased=True)
-    release = left_behind(late, beside, late=[late])
-    with locked([late]) as let_go:
+    late, other_job = JobFactory(leased=True), JobFactory(leased=True)
+    release = orphaned_jobs(late, other_job, late=[late])
+    with locked([late]) as unlock:
         release.give_back("default")
         assert not release.is_settled
         assert row(late)["status"] == Status.RUNNING
-        let_go()
+        unlock()
         release.give_back("default")
     assert release.is_settled
     assert row(late)["status"] == Status.FAILED
-    assert row(beside)["status"] == Status.PENDING
+    assert row(other_job)["status"] == Status.PENDING

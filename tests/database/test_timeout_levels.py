@@ -1,4 +1,4 @@
-"""Time limits of the project, a queue, a task and a dispatch: the nearest wins."""
+"""Tests for timeout precedence: dispatch, then task, then queue, then project."""
 
 from datetime import timedelta
 
@@ -16,12 +16,12 @@ from tests.tasks import add
 pytestmark = pytest.mark.django_db
 
 
-def tell_limit(context):
+def return_time_limit(context):
     return context.limit._seconds
 
 
 @pytest.mark.parametrize(
-    ("queue", "of_task", "of_dispatch", "limit"),
+    ("queue", "task_options", "dispatch_options", "limit"),
     [
         ("default", {}, {}, 1000),
         ("slow", {}, {}, 2000),
@@ -33,50 +33,58 @@ def tell_limit(context):
         ("free", {"timeout": None}, {"timeout": 500.5}, 500.5),
     ],
 )
-def test_the_nearest_wins(settings, queue, of_task, of_dispatch, limit):
+def test_most_specific_timeout_wins(
+    settings, queue, task_options, dispatch_options, limit
+):
     queues = {"slow": {"TIMEOUT": 2000}, "free": {"TIMEOUT": None}}
     settings.LEASEQUEUE = {"TIMEOUT": 1000, "QUEUES": queues}
-    with temporary_task(tell_limit, takes_context=True, **of_task) as task:
-        task.using(queue=queue, **of_dispatch).dispatch()
+    with temporary_task(return_time_limit, takes_context=True, **task_options) as task:
+        task.using(queue=queue, **dispatch_options).dispatch()
         [ran] = run_jobs()
     assert ran.job.result == limit
 
 
-def test_each_job_of_a_batch_has_its_own():
+def test_each_job_of_a_batch_has_its_own_timeout():
     options = [{}, {"timeout": None}, {"timeout": 1.5}]
-    Job.objects.dispatch_many(add.using(**one).spec(1, 2) for one in options)
+    Job.objects.dispatch_many(
+        add.using(**job_options).spec(1, 2) for job_options in options
+    )
     assert [job.timeout for job in claim()] == [None, 0, 1.5]
 
 
 @pytest.mark.parametrize(("value", "id"), [(0, "E004"), (-1, "E004"), ("9", "E003")])
-def test_wrong_values(settings, value, id):
+def test_invalid_timeout_values(settings, value, id):
     with pytest.raises((TypeError, ValueError), match="timeout must be"):
         add.using(timeout=value).dispatch(1, 2)
     settings.LEASEQUEUE = {"TIMEOUT": value, "QUEUES": {"q": {"TIMEOUT": value}}}
     assert [problem.id for problem in conf.problems()] == [id, id]
 
 
-@pytest.mark.parametrize("given", [{"timeout": None}, {"timeout": 270}, {"queue": "q"}])
-def test_an_atomic_task_needs_a_limit_on_sqlite(settings, given):
+@pytest.mark.parametrize(
+    "options", [{"timeout": None}, {"timeout": 270}, {"queue": "q"}]
+)
+def test_an_atomic_task_needs_a_limit_on_sqlite(settings, options):
     settings.LEASEQUEUE = {"QUEUES": {"default": {"TIMEOUT": 60}}}
-    with temporary_task(tell_limit, takes_context=True, atomic=True) as task:
-        assert not [one for one in check_atomic_tasks() if task.name in one.msg]
+    with temporary_task(return_time_limit, takes_context=True, atomic=True) as task:
+        assert not [
+            message for message in check_atomic_tasks() if task.name in message.msg
+        ]
         assert task.using(timeout=269).dispatch().added
         if connection.vendor != "sqlite":
-            assert task.using(**given).dispatch().added
-            put(task=task, args=[], **given)
+            assert task.using(**options).dispatch().added
+            put(task=task, args=[], **options)
             return
         with pytest.raises(ValueError, match="timeout below 270"):
-            put(task=task, args=[], **given)
+            put(task=task, args=[], **options)
         with pytest.raises(ValueError, match="timeout below 270"):
-            task.using(**given).dispatch()
+            task.using(**options).dispatch()
         with pytest.raises(ValueError, match="timeout below 270"):
-            Job.objects.dispatch_many([task.using(**given).spec()])
+            Job.objects.dispatch_many([task.using(**options).spec()])
 
 
-def test_a_move_does_not_take_the_limit_from_an_atomic_task_on_sqlite(settings):
+def test_changing_queue_cannot_remove_timeout_of_atomic_task_on_sqlite(settings):
     settings.LEASEQUEUE = {"QUEUES": {"default": {"TIMEOUT": 60}}}
-    with temporary_task(tell_limit, takes_context=True, atomic=True) as task:
+    with temporary_task(return_time_limit, takes_context=True, atomic=True) as task:
         inherits, own = task.dispatch().job, task.using(timeout=9).dispatch().job
         if connection.vendor == "sqlite":
             with pytest.raises(ValueError, match="timeout below 270"):

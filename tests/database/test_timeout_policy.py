@@ -1,4 +1,4 @@
-"""child.timeout_policy: when a process retires after a timeout, and postpones its kill."""
+"""Tests for when a child process retires after a timeout, and when it postpones being killed."""
 
 import asyncio
 import contextlib
@@ -36,18 +36,18 @@ from tests.support.workers import options as worker_options
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-class Timer:
+class FakeTimer:
     def __init__(self, check):
         self.check = check
 
 
-class Child(Working):
-    """An executor under a pretended supervisor, whose jobs time out when the test says so."""
+class FakeSupervisedChild(Working):
+    """An executor with a fake supervisor, whose jobs time out only when the test triggers it."""
 
     is_supervised = True
 
-    def __init__(self, stack, **given):
-        super().__init__(**given)
+    def __init__(self, stack, **kwargs):
+        super().__init__(**kwargs)
         self._stack, self.postponed, self.finish = stack, {}, threading.Event()
         self.ready, self.blocker = SimpleQueue(), SimpleQueue()
 
@@ -58,7 +58,7 @@ class Child(Working):
         return update if self.is_supervised else None
 
     def start(self, function, **options):
-        """Start a job of this task, and return its run once the task is ready."""
+        """Start `function` as a job, and return its run once the task signals that it is ready."""
         name = f"toy.{len(self.running)}"
 
         def task():
@@ -79,20 +79,23 @@ class Child(Working):
         self.executor.time_limits.deadlines.add(run.context.limit, 0.0)
 
     def postponement(self, run, overdue):
-        """Return by how long the kill is postponed once the run is so far past its deadline."""
+        """Return the seconds by which the kill is postponed when the run is `overdue`
+        seconds late.
+        """
         limit = run.context.limit
         if not limit.was_interrupted:
             self.time_out(run)
             eventually(lambda: limit.was_interrupted)
         self.time_out(run, overdue)
         eventually(lambda: limit._postpone_at > overdue)
-        # The deadline thread takes one timer at a time, so the report precedes this one.
+        # The deadline thread handles timers in order, so the postponement is reported
+        # before this timer fires.
         done = threading.Event()
-        self.executor.time_limits.deadlines.add(Timer(done.set), 0.0)
+        self.executor.time_limits.deadlines.add(FakeTimer(done.set), 0.0)
         assert done.wait(DEADLINE)
         return self.postponed.get(run.job.id, 0.0)
 
-    # Tasks.
+    # The following methods are used as task functions.
 
     def run_python(self):
         self.ready.put(True)
@@ -114,19 +117,19 @@ def child(monkeypatch):
     monkeypatch.setattr(timeout, "GRACE", 3600.0)
     monkeypatch.setattr(timeout_policy, "_POSTPONE_INTERVAL", 0.001)
     with contextlib.ExitStack() as stack:
-        made = Child(stack, threads=2, async_tasks=2)
-        yield made
-        made.finish.set()
+        executor = FakeSupervisedChild(stack, threads=2, async_tasks=2)
+        yield executor
+        executor.finish.set()
         for _ in range(2):
-            made.blocker.put(None)
-        eventually(lambda: not len(made.running))
-        made.executor.close(DEADLINE, 0)
+            executor.blocker.put(None)
+        eventually(lambda: not len(executor.running))
+        executor.executor.close(DEADLINE, 0)
 
 
 # --- Retiring
 
 
-def test_an_interrupt_retires_the_process_and_releases_unstarted_jobs(child):
+def test_interrupt_retires_the_process_and_releases_unstarted_jobs(child):
     timed = child.start(child.run_python, timeout=3600)
     other = child.start(child.run_python)
     waiting = JobFactory(task=other.job.task, args=[])
@@ -148,7 +151,7 @@ def test_a_cancelled_coroutine_does_not_retire_the_process(child, monkeypatch):
     assert not child.stop.retires
 
 
-def test_without_a_supervisor_the_process_warns_and_goes_on(child, caplog):
+def test_without_a_supervisor_the_process_warns_and_continues(child, caplog):
     child.is_supervised = False
     timed = child.start(child.run_python, timeout=3600)
     child.time_out(timed)
@@ -159,9 +162,9 @@ def test_without_a_supervisor_the_process_warns_and_goes_on(child, caplog):
 
 
 @pytest.mark.parametrize(
-    ("after_timeout", "most"), [(True, MAX_RETIRED_AFTER_TIMEOUTS), (False, 1)]
+    ("after_timeout", "max_retired"), [(True, MAX_RETIRED_AFTER_TIMEOUTS), (False, 1)]
 )
-def test_a_place_has_a_limited_number_of_retired_children(after_timeout, most):
+def test_number_of_retired_children_per_position_is_limited(after_timeout, max_retired):
     place = ChildPlace(1, None)
     for _ in range(20):
         place.child = SimpleNamespace(
@@ -169,7 +172,7 @@ def test_a_place_has_a_limited_number_of_retired_children(after_timeout, most):
         )
         if place.may_retire:
             place.retire()
-    assert len(place.retired) == most
+    assert len(place.retired) == max_retired
 
 
 def retiring_child(after_timeout):
@@ -180,10 +183,10 @@ def retiring_child(after_timeout):
 
 @pytest.fixture
 def supervisor():
-    made = Supervisor(worker_options(), DrainProgress())
-    yield made
-    made._wakeup.close()
-    made._selector.close()
+    instance = Supervisor(worker_options(), DrainProgress())
+    yield instance
+    instance._wakeup.close()
+    instance._selector.close()
 
 
 def test_a_child_that_cannot_be_replaced_yet_is_logged(supervisor, caplog):
@@ -215,7 +218,7 @@ def test_the_next_solo_child_starts_only_after_the_retiring_one(supervisor):
 # --- Postponing the kill
 
 
-def test_a_run_alone_in_a_c_call_is_killed_on_time(child):
+def test_only_run_stuck_in_a_c_call_is_killed_on_time(child):
     timed = child.start(child.wait_in_c, timeout=3600)
     assert child.postponement(timed, 3) == 0
 
@@ -244,7 +247,7 @@ def test_other_jobs_postpone_the_kill_until_they_have_finished(child):
     assert child.postponement(timed, 200) < 200
 
 
-def test_other_jobs_do_not_postpone_the_kill_for_ever(child):
+def test_postponement_by_other_jobs_is_limited(child):
     timed = child.start(child.wait_in_c, timeout=3600)
     child.start(child.run_python)
     assert child.postponement(timed, MAX_POSTPONEMENT + 1) < MAX_POSTPONEMENT
@@ -277,7 +280,7 @@ def test_coroutines_of_a_blocked_event_loop_do_not_postpone_the_kill(child):
     assert child.stop.retires == f"job {timed.job.id} did not stop at its timeout"
 
 
-def test_a_sync_call_that_outlasts_its_coroutine_is_still_to_be_killed(child):
+def test_sync_call_that_outlives_its_coroutine_is_still_killed(child):
     ended = []
     child.ended = ended.append
 

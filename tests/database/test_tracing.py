@@ -1,4 +1,4 @@
-"""Spans of dispatches and runs, with OpenTelemetry's SDK and an exporter in memory."""
+"""Tests for the spans of dispatches and runs, using OpenTelemetry's in-memory exporter."""
 
 import sys
 import threading
@@ -39,10 +39,10 @@ urlpatterns = [path("order/", order)]
 @pytest.fixture
 def provider(settings, monkeypatch):
     settings.LEASEQUEUE = {"TRACING": True, "BACKOFF": Fixed(0)}
-    made = TracerProvider(shutdown_on_exit=False)
+    tracer_provider = TracerProvider(shutdown_on_exit=False)
     # The global provider can be set only once in a process.
-    monkeypatch.setattr(tracing, "_tracer", made.get_tracer("test"))
-    return made
+    monkeypatch.setattr(tracing, "_tracer", tracer_provider.get_tracer("test"))
+    return tracer_provider
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def spans(provider):
     exporter = InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     return lambda name="": [
-        one for one in exporter.get_finished_spans() if one.name.startswith(name)
+        item for item in exporter.get_finished_spans() if item.name.startswith(name)
     ]
 
 
@@ -64,21 +64,21 @@ def test_one_trace_from_the_request_to_the_task(provider, spans, client, setting
     settings.MIDDLEWARE = []
     instrumentors = DjangoInstrumentor(), PsycopgInstrumentor()
     connection.close()
-    for one in instrumentors:
-        one.instrument(tracer_provider=provider)
+    for item in instrumentors:
+        item.instrument(tracer_provider=provider)
     try:
         client.get("/order/")
         drain()
     finally:
-        for one in instrumentors:
-            one.uninstrument()
+        for item in instrumentors:
+            item.uninstrument()
         connection.close()
-    assert [one.name for one in spans() if one.parent is None] == ["GET order/"]
-    assert len({one.context.trace_id for one in spans()}) == 1
+    assert [item.name for item in spans() if item.parent is None] == ["GET order/"]
+    assert len({item.context.trace_id for item in spans()}) == 1
     assert len(spans("process")) == 2
     if connection.vendor == "postgresql":
-        parents = {one.parent.span_id for one in spans("INSERT")}
-        assert {one.context.span_id for one in spans("process")} <= parents
+        parents = {item.parent.span_id for item in spans("INSERT")}
+        assert {item.context.span_id for item in spans("process")} <= parents
         assert not spans("UPDATE")
 
 
@@ -114,26 +114,26 @@ def connect(password):
     raise ValueError(f"{password} was refused")
 
 
-def test_a_retry_and_a_failure_without_what_the_task_hides(spans):
+def test_retry_and_failure_events_are_redacted(spans):
     with temporary_task(connect, max_attempts=2, redact=["password"]) as task:
         task.dispatch("hunter2")
         drain()
     runs = spans("process")
-    assert [[event.name for event in one.events] for one in runs] == [
+    assert [[event.name for event in item.events] for item in runs] == [
         ["exception", "retry"],
         ["exception"],
     ]
-    assert [one.attributes["leasequeue.attempt"] for one in runs] == [1, 2]
-    assert not any(one.status.is_ok or "hunter2" in one.to_json() for one in runs)
+    assert [item.attributes["leasequeue.attempt"] for item in runs] == [1, 2]
+    assert not any(item.status.is_ok or "hunter2" in item.to_json() for item in runs)
 
 
-def vanish():
+def delete_all_jobs():
     with connection.cursor() as cursor:
         cursor.execute("DELETE FROM leasequeue_job")
 
 
 def test_a_lost_lease(spans):
-    with temporary_task(vanish) as task:
+    with temporary_task(delete_all_jobs) as task:
         task.dispatch()
         drain()
     [run] = spans("process")
@@ -150,7 +150,7 @@ def test_a_coroutine_and_its_callback_are_in_the_span(spans):
         task.dispatch()
         drain()
     [run] = spans("process")
-    assert [one.parent.span_id for one in spans("inner")] == [run.context.span_id] * 2
+    assert [item.parent.span_id for item in spans("inner")] == [run.context.span_id] * 2
 
 
 @pytest.mark.parametrize("stored", [None, {"headers": 7}])
@@ -158,11 +158,11 @@ def test_a_row_without_a_usable_context_starts_a_trace(spans, stored):
     tasks.add.dispatch(1, 2)
     Job.objects.update(trace_context=stored)
     drain()
-    assert [one.parent for one in spans("process")] == [None]
+    assert [item.parent for item in spans("process")] == [None]
 
 
 @pytest.mark.parametrize("method", ["on_start", "on_end"])
-def test_a_broken_span_processor_costs_no_job(provider, method):
+def test_broken_span_processor_does_not_fail_the_job(provider, method):
     broken = SpanProcessor()
     setattr(broken, method, None)
     provider.add_span_processor(broken)
@@ -171,7 +171,7 @@ def test_a_broken_span_processor_costs_no_job(provider, method):
     assert Job.objects.get().result == 3
 
 
-def test_a_silent_collector_does_not_hold_up_a_flush(provider, monkeypatch):
+def test_unresponsive_collector_does_not_block_flush(provider, monkeypatch):
     answered, exports = threading.Event(), []
     provider.force_flush = lambda: exports.append(answered.wait(DEADLINE))
     monkeypatch.setattr(tracing.trace, "get_tracer_provider", lambda: provider)
@@ -181,7 +181,7 @@ def test_a_silent_collector_does_not_hold_up_a_flush(provider, monkeypatch):
     eventually(lambda: exports)
 
 
-def test_without_the_setting(spans, settings):
+def test_no_spans_when_tracing_is_disabled(spans, settings):
     settings.LEASEQUEUE = {}
     tasks.add.dispatch(1, 2)
     drain()
@@ -189,7 +189,7 @@ def test_without_the_setting(spans, settings):
     assert Job.objects.get().trace_context is None
 
 
-def test_the_setting_without_the_extra(settings, monkeypatch):
+def test_tracing_without_opentelemetry_is_a_settings_error(settings, monkeypatch):
     monkeypatch.setitem(sys.modules, "opentelemetry.trace", None)
     settings.LEASEQUEUE = {"TRACING": True}
     [problem] = conf.problems()

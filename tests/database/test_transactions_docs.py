@@ -1,4 +1,4 @@
-"""The Python of docs/transactions.md does what the text beside it says."""
+"""Tests that the examples in docs/transactions.md behave as documented."""
 
 import pytest
 from django.contrib.auth.models import User
@@ -21,23 +21,23 @@ TEXT = (ROOT / "docs/transactions.md").read_text()
 )
 def test_only_a_committed_user_gets_a_job(monkeypatch, function, jobs_before_commit):
     monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
-    names = {"__name__": "tests.tasks.transactions_docs"}
-    exec("".join(documents.blocks("python", TEXT)), names)
+    namespace = {"__name__": "tests.tasks.transactions_docs"}
+    exec("".join(documents.blocks("python", TEXT)), namespace)
     with transaction.atomic():
-        names[function]("bob")
+        namespace[function]("bob")
         assert Job.objects.count() == jobs_before_commit
         transaction.set_rollback(True)
-    names[function]("ann")
+    namespace[function]("ann")
     assert Job.objects.get().args == [User.objects.get().pk]
 
 
 def test_an_export_is_restarted(monkeypatch):
     monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
-    names = {"__name__": "tests.tasks.transactions_docs"}
-    exec("".join(documents.blocks("python", TEXT)), names)
-    job = names["export"].dispatch("old").job
+    namespace = {"__name__": "tests.tasks.transactions_docs"}
+    exec("".join(documents.blocks("python", TEXT)), namespace)
+    job = namespace["export"].dispatch("old").job
     [run] = claim()
-    names["restart_export"](job, "new")
+    namespace["restart_export"](job, "new")
     Job.objects.settle([(run, Cancelled())])
     job.refresh_from_db()
     assert (job.status, job.args) == ("pending", ["new"])

@@ -1,4 +1,4 @@
-"""The tally: what ended in each minute, counted once; and the history that is made of it."""
+"""Tests for the per-minute counts of finished jobs (Tally) and the history built from them."""
 
 from datetime import timedelta
 
@@ -19,155 +19,158 @@ from tests.support.job_rows import statements
 DAY = timedelta(days=1)
 
 
-def minute(ago):
-    """Return when the minute began that was over so many minutes ago."""
+def minute_start(ago):
+    """Return the start of the minute that is `ago` minutes before the last completed one."""
     now = db.database_now("default") - timedelta(seconds=10)
     return whole_minute(now) - (ago + 1) * MINUTE
 
 
-def count():
+def run_tally():
     return tally(QuerySet(Job), QuerySet(Tally))
 
 
-def ended(at, number=1, **how):
-    JobFactory.create_batch(number, finished_at=at + timedelta(seconds=30), **how)
+def create_finished_jobs(at, number=1, **traits):
+    JobFactory.create_batch(number, finished_at=at + timedelta(seconds=30), **traits)
 
 
-def tallied():
-    """Return what is counted of each minute in which anything ended."""
+def stored_counts():
+    """Return {minute: [succeeded, failed, cancelled]} for the minutes with a non-zero count."""
     columns = ("minute", "succeeded", "failed", "cancelled")
     return {at: rest for at, *rest in Tally.objects.values_list(*columns) if any(rest)}
 
 
-def test_the_databases_time():
+def test_database_now_is_current_and_utc():
     now = db.database_now("default")
     job = JobFactory()
     assert timedelta() <= job.created_at - now < timedelta(minutes=5)
     assert now.utcoffset() == timedelta()
 
 
-def test_minutes_that_are_over():
-    """Each by how its jobs ended, whatever their queue and task; the bounds are its own."""
-    last = minute(0)
+def test_completed_minutes_are_counted():
+    """Jobs are counted by status across queues and tasks. A minute includes its start,
+    not its end.
+    """
+    last = minute_start(0)
     before = last - MINUTE
-    ended(last, 2, succeeded=True)
-    ended(last, succeeded=True, queue="mail")
-    ended(last, succeeded=True, task="other")
-    ended(last, failed=True)
-    ended(before, cancelled=True)
+    create_finished_jobs(last, 2, succeeded=True)
+    create_finished_jobs(last, succeeded=True, queue="mail")
+    create_finished_jobs(last, succeeded=True, task="other")
+    create_finished_jobs(last, failed=True)
+    create_finished_jobs(before, cancelled=True)
     JobFactory(failed=True, finished_at=before)
     JobFactory(failed=True, finished_at=last + MINUTE)
     JobFactory(leased=True)
-    # A minute may be over in between.
-    assert count() == 60
-    found = tallied()
-    assert found[last] == [4, 1, 0]
-    assert found[before] == [0, 1, 1]
+    # Another minute may complete while the test runs.
+    assert run_tally() == 60
+    result = stored_counts()
+    assert result[last] == [4, 1, 0]
+    assert result[before] == [0, 1, 1]
     assert Tally.objects.count() == 60
 
 
-def test_arrivals(monkeypatch):
-    last = minute(0)
+def test_dispatched_jobs_are_counted(monkeypatch):
+    last = minute_start(0)
     for at in (last - 99 * MINUTE, last - MINUTE, last, last, last + 9 * MINUTE):
         JobFactory(created_at=at)
-    count()
+    run_tally()
     bars = history("default").hour
-    found = {bar.start: bar.dispatched for bar in bars if bar.dispatched != 0}
-    assert found == {last - MINUTE: 1, last: 2}
+    result = {bar.start: bar.dispatched for bar in bars if bar.dispatched != 0}
+    assert result == {last - MINUTE: 1, last: 2}
     Tally.objects.all().delete()
     monkeypatch.setattr(trends, "_MOST_ARRIVALS", 2)
-    count()
+    run_tally()
     assert {bar.dispatched for bar in history("default").day} == {None}
 
 
 def test_each_minute_is_counted_once():
-    last = minute(0)
-    ended(last, succeeded=True)
+    last = minute_start(0)
+    create_finished_jobs(last, succeeded=True)
     Tally.objects.create(minute=last - MINUTE)
-    ended(last - MINUTE, succeeded=True)
-    assert count() >= 1
-    assert count() <= 1
-    found = tallied()
-    assert found[last] == [1, 0, 0] and len(found) == 1
+    create_finished_jobs(last - MINUTE, succeeded=True)
+    assert run_tally() >= 1
+    assert run_tally() <= 1
+    result = stored_counts()
+    assert result[last] == [1, 0, 0] and len(result) == 1
 
 
-def test_another_has_counted_meanwhile(monkeypatch):
-    """The first one's row stays, and nothing fails."""
-    last = minute(0)
+def test_minute_counted_concurrently_by_another_worker(monkeypatch):
+    """The other worker's row is kept, and no error is raised."""
+    last = minute_start(0)
     Tally.objects.create(minute=last, succeeded=7)
-    ended(last, succeeded=True)
+    create_finished_jobs(last, succeeded=True)
     monkeypatch.setattr(trends, "_to_count", lambda tallies, now: [last])
-    assert count() == 1
-    assert tallied() == {last: [7, 0, 0]}
+    assert run_tally() == 1
+    assert stored_counts() == {last: [7, 0, 0]}
 
 
 @pytest.mark.parametrize("ahead", [timedelta(hours=2), timedelta(days=365 * 7000)])
-def test_a_minute_of_the_future_stops_nothing(ahead):
-    """Counted before a server took over whose clock is behind, or written by hand."""
-    last = minute(0)
+def test_future_tally_row_does_not_stop_counting(ahead):
+    """Such a row may be written manually, or before a failover to a server with a slower clock."""
+    last = minute_start(0)
     Tally.objects.create(minute=last + ahead, failed=7)
-    ended(last, succeeded=True)
-    assert count() == 60
-    assert tallied() == {last: [1, 0, 0], last + ahead: [0, 7, 0]}
-    told = history("default")
-    assert last < told.until <= last + 2 * MINUTE
-    assert not any(bar.failed for bar in told.day)
+    create_finished_jobs(last, succeeded=True)
+    assert run_tally() == 60
+    assert stored_counts() == {last: [1, 0, 0], last + ahead: [0, 7, 0]}
+    report = history("default")
+    assert last < report.until <= last + 2 * MINUTE
+    assert not any(bar.failed for bar in report.day)
 
 
-def test_old_minutes_go():
-    last = minute(0)
+def test_old_minutes_are_deleted():
+    last = minute_start(0)
     Tally.objects.create(minute=last - timedelta(hours=26), succeeded=1)
     kept = last - timedelta(hours=24)
     Tally.objects.create(minute=kept, succeeded=1)
-    count()
-    assert tallied() == {kept: [1, 0, 0]}
+    run_tally()
+    assert stored_counts() == {kept: [1, 0, 0]}
 
 
-def test_very_many_queues_are_counted_for_fewer_minutes(monkeypatch):
-    """The newest, so that the first time is not the longest."""
+def test_fewer_minutes_are_counted_when_there_are_many_queues(monkeypatch):
+    """Only the newest minutes are counted, which limits the cost of the first pass."""
     monkeypatch.setattr(trends, "_MOST_LOOKS", 6)
-    last = minute(0)
+    last = minute_start(0)
     for name in ("a", "b", "c"):
-        ended(last, succeeded=True, queue=name)
-    assert count() == 2
-    assert max(tallied().values()) == [3, 0, 0]
+        create_finished_jobs(last, succeeded=True, queue=name)
+    assert run_tally() == 2
+    assert max(stored_counts().values()) == [3, 0, 0]
 
 
-def test_statements():
-    """As many, whatever there is."""
-    ended(minute(5), 3, succeeded=True)
-    count()
+def test_query_count_is_constant():
+    create_finished_jobs(minute_start(5), 3, succeeded=True)
+    run_tally()
     seen_counts = set()
     for number in range(2):
-        last = minute(0)
-        ended(last, 3, succeeded=True, task=f"task {number}")
+        last = minute_start(0)
+        create_finished_jobs(last, 3, succeeded=True, task=f"task {number}")
         Tally.objects.filter(minute__gte=last).delete()
         with statements() as seen:
-            assert count() in (1, 2)
+            assert run_tally() in (1, 2)
         seen_counts.add(len([sql for sql in seen if "SAVEPOINT" not in sql]))
-    # The time, the last minute, kinds of three statuses, the counts, the rows, the old ones.
-    # For arrivals: the newest job, five to find the first, and the count.
+    # Eight queries read the time, the last minute, the queues and tasks of three
+    # statuses and the counts, insert the rows and delete old ones. Seven more count
+    # dispatched jobs: one for the newest job, five to find the first one, and the
+    # count.
     assert seen_counts == {15}
 
 
 # --- In the worker
 
 
-def test_the_workers_take_turns():
-    ended(minute(0), succeeded=True)
+def test_only_one_worker_counts_at_a_time():
+    create_finished_jobs(minute_start(0), succeeded=True)
     MinuteCounter("default", "a").look()
-    assert [*tallied().values()] == [[1, 0, 0]]
+    assert [*stored_counts().values()] == [[1, 0, 0]]
     Tally.objects.all().delete()
     MinuteCounter("default", "b").look()
     assert not Tally.objects.exists()
 
 
-def test_its_trouble_is_not_the_pruners(caplog):
-    """As where the table is not there yet; it says so once."""
-    one = MinuteCounter("default", "a")
+def test_counting_error_is_logged_once_and_not_raised(caplog):
+    """For example, the table may not exist yet. The error must not stop pruning."""
+    counter = MinuteCounter("default", "a")
     with failing(OperationalError("no such table"), times=99):
-        one.look()
-        one.look()
+        counter.look()
+        counter.look()
     assert caplog.text.count("Cannot count finished jobs, retrying") == 1
 
 
@@ -175,17 +178,17 @@ def test_its_trouble_is_not_the_pruners(caplog):
 
 
 def test_history():
-    """The last hour and day, with what is counted and what is not."""
+    """The history covers the last hour and day, and marks the minutes that weren't counted."""
     assert history("default").until is None
-    last = minute(0)
+    last = minute_start(0)
     for ago, counts in {0: (5, 1), 1: (3, 0), 59: (2, 0), 70: (1, 0)}.items():
         Tally.objects.create(
             minute=last - ago * MINUTE, succeeded=counts[0], failed=counts[1]
         )
-    found = history("default")
-    assert found.until == last + MINUTE
-    hour = found.hour
-    assert len(hour) == 60 and len(found.day) == 96
+    result = history("default")
+    assert result.until == last + MINUTE
+    hour = result.hour
+    assert len(hour) == 60 and len(result.day) == 96
     assert [bar.start for bar in hour] == [last - n * MINUTE for n in range(59, -1, -1)]
     assert [
         (n, bar.succeeded, bar.failed) for n, bar in enumerate(hour) if bar.counted
@@ -194,17 +197,17 @@ def test_history():
         (58, 3, 0),
         (59, 5, 1),
     ]
-    assert sum(bar.succeeded for bar in found.day) == 11
-    for bar in found.day:
+    assert sum(bar.succeeded for bar in result.day) == 11
+    for bar in result.day:
         assert bar.start.minute % 15 == 0 and bar.start.second == 0
-    assert found.day[-1].start <= last < found.day[-1].start + timedelta(minutes=15)
-    told = found.as_dict()
-    assert told["hour"][59]["succeeded"] == 5
-    assert "succeeded" not in told["hour"][57]
+    assert result.day[-1].start <= last < result.day[-1].start + timedelta(minutes=15)
+    report = result.as_dict()
+    assert report["hour"][59]["succeeded"] == 5
+    assert "succeeded" not in report["hour"][57]
 
 
-def test_a_history_that_no_worker_continues_has_a_gap():
-    Tally.objects.create(minute=minute(20), succeeded=5)
+def test_history_has_a_gap_when_no_worker_counts():
+    Tally.objects.create(minute=minute_start(20), succeeded=5)
     hour = history("default").hour
     assert not any(bar.counted for bar in hour[-15:])
     assert sum(bar.succeeded for bar in hour) == 5
@@ -212,17 +215,17 @@ def test_a_history_that_no_worker_continues_has_a_gap():
 
 @pytest.mark.parametrize("offset", [DAY, timedelta(hours=1)])
 def test_history_takes_two_statements(offset):
-    last = minute(0)
+    last = minute_start(0)
     Tally.objects.bulk_create(
         Tally(minute=last - n * offset / 60, succeeded=1) for n in range(60)
     )
     with statements() as seen:
-        found = history("default")
+        result = history("default")
     assert len(seen) == 2
-    assert sum(bar.succeeded for bar in found.day) == 60
+    assert sum(bar.succeeded for bar in result.day) == 60
 
 
-def test_now_is_the_databases():
-    """Not the web server's: DatabaseNow and database_now are one clock."""
+def test_database_now_function_and_expression_agree():
+    """DatabaseNow and database_now() both use the database's clock, not the web server's."""
     at = JobFactory(run_at=DatabaseNow()).run_at
     assert at <= db.database_now("default")

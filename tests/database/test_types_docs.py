@@ -1,4 +1,4 @@
-"""The Python of docs/types.md is run; tests/typing has what type checkers say of such code."""
+"""Tests that the examples in docs/types.md run. Static type checks are in tests/typing."""
 
 import sys
 from types import ModuleType
@@ -17,14 +17,14 @@ TEXT = (ROOT / "docs/types.md").read_text()
 
 
 @pytest.mark.django_db
-def test_the_snippets(settings):
+def test_examples(settings):
     settings.TASKS = {
         "default": {
             "BACKEND": "django_leasequeue.backend.LeaseQueueBackend",
             "QUEUES": [],
         }
     }
-    # Of the tests' own tasks, where workers look for them.
+    # The module is placed under tests.tasks, where workers discover tasks.
     module = ModuleType("tests.tasks.types_docs")
     with mock.patch.dict(registry._tasks), mock.patch.dict(sys.modules):
         sys.modules[module.__name__] = module

@@ -1,4 +1,4 @@
-"""The views for monitoring: who may ask, and what is answered."""
+"""Tests for the access control and responses of the health and metrics views."""
 
 import json
 
@@ -28,13 +28,13 @@ urlpatterns = [
 URLS = ["/queue/health/", "/queue/metrics/", "/probe/", "/numbers/"]
 
 
-def bearer(token, kind="Bearer"):
-    return {"Authorization": f"{kind} {token}"}
+def bearer(token, scheme="Bearer"):
+    return {"Authorization": f"{scheme} {token}"}
 
 
 @pytest.mark.parametrize("url", URLS)
-def test_no_other_client_may_ask(client, django_user_model, url):
-    """Neither without a login, nor without the permission, nor by another token."""
+def test_unauthorized_clients_get_403(client, django_user_model, url):
+    """This covers anonymous users, wrong tokens and users without the permission."""
     refused = [client.get(url)]
     for headers in (bearer(""), bearer(TOKEN[1:]), bearer(TOKEN, "Basic"), bearer("é")):
         refused.append(client.get(url, headers=headers))
@@ -45,7 +45,7 @@ def test_no_other_client_may_ask(client, django_user_model, url):
 
 
 @pytest.mark.parametrize("url", URLS)
-def test_who_may_see_jobs_may_ask(client, django_user_model, url):
+def test_user_with_view_job_permission_has_access(client, django_user_model, url):
     user = django_user_model.objects.create_user("ann")
     permission = Permission.objects.get(codename="view_job")
     user.user_permissions.add(permission)
@@ -56,7 +56,7 @@ def test_who_may_see_jobs_may_ask(client, django_user_model, url):
     assert client.get(url).status_code == 403
 
 
-def test_a_token_is_for_the_views_that_have_one(client):
+def test_token_is_accepted_only_by_views_configured_with_it(client):
     for url in URLS:
         code = client.get(url, headers=bearer(TOKEN)).status_code
         assert code == (403 if url.startswith("/queue/") else 200)
@@ -64,14 +64,14 @@ def test_a_token_is_for_the_views_that_have_one(client):
 
 
 @pytest.mark.parametrize("token", ["", "short", "x" * 15, 7, b"x" * 32])
-def test_a_token_that_is_easy_to_guess(token):
-    """Above all one that an environment variable should have held."""
+def test_short_or_non_string_token_is_rejected(token):
+    """The most important case is an empty token from an unset environment variable."""
     with pytest.raises(ImproperlyConfigured, match="at least 16"):
         HealthView.as_view(token=token)
 
 
 def test_health(client):
-    """By the thresholds of the URL, and not kept by any cache."""
+    """The view applies the limits configured for its URL, and the response isn't cacheable."""
     make_worker()
     response = client.get("/probe/", headers=bearer(TOKEN))
     assert (response.json()["status"], response.json()["problems"]) == ("ok", [])
@@ -90,21 +90,21 @@ def test_metrics(client):
     make_worker(using="other")
     JobFactory(using="other", queue="mail")
     JobFactory(using="other", failed=True, finished_at=DatabaseNow(-100))
-    answer = client.get("/numbers/", headers=bearer(TOKEN)).json()
-    assert answer["database"] == "other"
-    [queue] = answer["queues"]
+    data = client.get("/numbers/", headers=bearer(TOKEN)).json()
+    assert data["database"] == "other"
+    [queue] = data["queues"]
     assert (queue["name"], queue["ready"], queue["workers"]) == ("mail", 1, 1)
-    assert answer["failures"] == [] and answer["workers"][0]["live"]
+    assert data["failures"] == [] and data["workers"][0]["live"]
 
 
-def test_they_only_look(client):
+def test_unsafe_http_methods_are_rejected(client):
     for url in URLS:
-        for ask in (client.post, client.put, client.delete):
-            assert ask(url, headers=bearer(TOKEN)).status_code in (403, 405)
+        for send_request in (client.post, client.put, client.delete):
+            assert send_request(url, headers=bearer(TOKEN)).status_code in (403, 405)
 
 
 @pytest.mark.parametrize("url", ["/probe/", "/numbers/"])
-def test_a_database_that_can_not_be_asked(client, url, caplog):
+def test_database_error_returns_503(client, url, caplog):
     using = "other" if url == "/numbers/" else "default"
     with failing(OperationalError("gone"), times=9, using=using):
         response = client.get(url, headers=bearer(TOKEN))
@@ -132,13 +132,13 @@ def test_an_outage_while_the_session_is_read(admin_client):
     assert (response.status_code, response.json()) == (503, {"status": "unknown"})
 
 
-def test_without_the_middleware_of_logins(rf):
-    """A project need not have any."""
+def test_without_authentication_middleware(rf):
+    """A project doesn't have to install AuthenticationMiddleware."""
     assert HealthView.as_view()(rf.get("/")).status_code == 403
 
 
-def test_where_everything_else_wants_a_login(client, settings):
-    """A probe is never sent to a page to log in at."""
+def test_with_login_required_middleware(client, settings):
+    """A health probe is never redirected to the login page."""
     login = "django.contrib.auth.middleware.LoginRequiredMiddleware"
     settings.MIDDLEWARE = [*settings.MIDDLEWARE, login]
     assert client.get("/probe/", headers=bearer(TOKEN)).status_code == 200

@@ -1,4 +1,4 @@
-"""Waiting for jobs: for one and its result, for a group; what is raised instead."""
+"""Tests for waiting for a job's result or for a set of jobs, and the exceptions raised."""
 
 import asyncio
 import datetime as dt
@@ -31,41 +31,41 @@ ERROR = {
     "message": "as asked",
     "traceback": "Traceback …",
 }
-LATER = RetryLater(dt.timedelta(0), ERROR)
+RETRY = RetryLater(dt.timedelta(0), ERROR)
 
 
-def sync(job, timeout=DEADLINE):
+def wait_sync(job, timeout=DEADLINE):
     return job.wait(timeout)
 
 
-def on_a_loop(job, timeout=DEADLINE):
+def wait_async(job, timeout=DEADLINE):
     return async_to_sync(job.await_result)(timeout)
 
 
-both = pytest.mark.parametrize("wait", [sync, on_a_loop])
+sync_and_async_wait = pytest.mark.parametrize("wait", [wait_sync, wait_async])
 
 
 def settle(outcome):
-    (held,) = claim()
-    (done,) = Job.objects.settle([(held, outcome)])
+    (claimed_job,) = claim()
+    (done,) = Job.objects.settle([(claimed_job, outcome)])
     return done
 
 
 # --- One job
 
 
-@both
-def test_the_result_of_a_job_that_has_ended(wait):
-    """The instance, as old as its dispatch, is then as the row is."""
+@sync_and_async_wait
+def test_wait_returns_result_of_finished_job(wait):
+    """Waiting also refreshes the instance, which was last loaded at dispatch."""
     job = add.dispatch(1, 2).job
     settle(Succeeded("[1,{}]"))
     assert wait(job, 0) == [1, {}]
     assert (job.status, job.attempts) == (Status.SUCCEEDED, 1)
 
 
-@both
-@pytest.mark.parametrize("before", [None, LATER], ids=["at once", "after a retry"])
-def test_a_job_that_ends_while_it_is_waited_for(wait, before):
+@sync_and_async_wait
+@pytest.mark.parametrize("before", [None, RETRY], ids=["at once", "after a retry"])
+def test_job_finishes_during_the_wait(wait, before):
     with temporary_task(lambda: None, name="tests.twice", max_attempts=2) as task:
         job = task.dispatch().job
     with (
@@ -80,7 +80,7 @@ def test_a_job_that_ends_while_it_is_waited_for(wait, before):
         assert waiter.result() == 7
 
 
-@both
+@sync_and_async_wait
 def test_a_failed_job_raises_its_newest_error(wait):
     job = JobFactory(failed=True, errors=[{"message": "older"}, ERROR])
     with pytest.raises(
@@ -101,9 +101,9 @@ def test_a_failed_job_whose_error_was_not_kept(errors):
         job.wait()
 
 
-@both
-def test_a_cancelled_job(wait):
-    """Not the error that would cancel the job that waits."""
+@sync_and_async_wait
+def test_cancelled_job_raises_job_was_cancelled(wait):
+    """The exception differs from the one that would cancel the waiting job itself."""
     job = JobFactory()
     Job.objects.filter(pk=job.pk).cancel()
     with pytest.raises(JobWasCancelled) as caught:
@@ -111,15 +111,15 @@ def test_a_cancelled_job(wait):
     assert caught.value.job_id == job.pk
 
 
-@both
-def test_a_row_that_is_gone(wait):
+@sync_and_async_wait
+def test_deleted_job_raises_job_gone(wait):
     job = JobFactory()
     Job.objects.filter(pk=job.pk).delete()
     with pytest.raises(JobGone):
         wait(job)
 
 
-def test_a_row_that_goes_between_the_last_look_and_the_reading():
+def test_job_deleted_between_last_poll_and_read():
     job = JobFactory(failed=True)
 
     def wait():
@@ -133,8 +133,8 @@ def test_a_row_that_goes_between_the_last_look_and_the_reading():
         waiter.result()
 
 
-def test_a_job_that_is_run_again_between_the_look_and_the_reading():
-    """It has not ended, whatever the look said."""
+def test_job_retried_between_last_poll_and_read():
+    """The job is unfinished again, so the wait continues despite the result of the poll."""
     job = JobFactory(failed=True)
     with (
         paused(wait_module, "read") as pause,
@@ -147,12 +147,12 @@ def test_a_job_that_is_run_again_between_the_look_and_the_reading():
         assert waiter.result() == 7
 
 
-@both
-def test_a_timeout(wait):
-    """The job goes on; the instance shows how far it has come."""
+@sync_and_async_wait
+def test_wait_timeout(wait):
+    """The job keeps running, and the instance is refreshed with its progress."""
     job = JobFactory()
-    (held,) = claim()
-    Job.objects.progress(held, '{"done":1}')
+    (claimed_job,) = claim()
+    Job.objects.progress(claimed_job, '{"done":1}')
     with pytest.raises(
         WaitTimeout, match=r"after 0 s waiting for job \d+ \(running\)"
     ) as caught:
@@ -163,7 +163,7 @@ def test_a_timeout(wait):
 
 
 @pytest.mark.parametrize("timeout", [-1, float("nan"), "5", True])
-def test_what_is_no_timeout(timeout):
+def test_invalid_timeout(timeout):
     job = JobFactory(succeeded=True)
     with pytest.raises((TypeError, ValueError), match="timeout must be"):
         job.wait(timeout)
@@ -171,23 +171,23 @@ def test_what_is_no_timeout(timeout):
         Job.objects.all().wait(timeout)
 
 
-@both
-def test_passing_trouble_runs_again(wait):
+@sync_and_async_wait
+def test_transient_error_is_retried(wait):
     job = JobFactory(succeeded=True)
     with failing(deadlock) as refused:
         assert wait(job) == 3
     assert refused
 
 
-def test_what_a_look_costs():
+def test_wait_query_count():
     job = JobFactory()
     with statements() as sent, pytest.raises(WaitTimeout):
         job.wait(0)
-    assert len(sent) == 2  # a look, and the reading
+    assert len(sent) == 2  # One query polls the status and one reads the row.
 
 
-def test_the_loop_goes_on():
-    """Others on it are what ends the job."""
+def test_await_result_does_not_block_the_event_loop():
+    """The job is finished by another coroutine on the same event loop."""
     job = add.dispatch(1, 2).job
 
     async def both_of_them():
@@ -204,7 +204,7 @@ def test_the_loop_goes_on():
     assert async_to_sync(both_of_them)()[0] == 7
 
 
-def test_a_wait_that_is_cancelled_leaves_the_job_alone():
+def test_cancelling_the_wait_does_not_cancel_the_job():
     job = JobFactory()
 
     async def give_up():
@@ -219,20 +219,20 @@ def test_a_wait_that_is_cancelled_leaves_the_job_alone():
 # --- In a transaction
 
 
-@pytest.mark.parametrize("what", ["job", "group"])
-def test_a_wait_in_the_transaction_that_dispatched_it(what):
-    """It would never end: no worker sees the job before the commit."""
+@pytest.mark.parametrize("target", ["job", "group"])
+def test_wait_in_the_dispatching_transaction_raises(target):
+    """The wait would never end, because no worker sees the job before the commit."""
     with transaction.atomic():
         job = add.using(group="a").dispatch(1, 2).job
-        wait = job.wait if what == "job" else Job.objects.group("a").wait
+        wait = job.wait if target == "job" else Job.objects.group("a").wait
         with pytest.raises(WaitInTransaction, match="'default'"):
             wait()
-        # The transaction is usable.
+        # The transaction is still usable.
         assert Job.objects.count() == 1
 
 
 def test_without_autocommit():
-    """As in a transaction: the waiter's own reads begin one."""
+    """Without autocommit, the wait's own queries would begin a transaction."""
     job = JobFactory()
     transaction.set_autocommit(False)
     try:
@@ -243,25 +243,27 @@ def test_without_autocommit():
         transaction.set_autocommit(True)
 
 
-def test_what_has_ended_is_told_in_a_transaction():
+def test_wait_for_finished_jobs_is_allowed_in_a_transaction():
     job = JobFactory(succeeded=True, group="a")
     with transaction.atomic():
         assert job.wait() == 3
         assert Job.objects.group("a").wait()[Status.SUCCEEDED] == 1
 
 
-# --- Many
+# --- Querysets
 
 
-def sync_all(jobs, timeout=DEADLINE):
+def wait_all_sync(jobs, timeout=DEADLINE):
     return jobs.wait(timeout)
 
 
-def all_on_a_loop(jobs, timeout=DEADLINE):
+def wait_all_async(jobs, timeout=DEADLINE):
     return async_to_sync(jobs.await_all)(timeout)
 
 
-all_of = pytest.mark.parametrize("wait", [sync_all, all_on_a_loop])
+sync_and_async_wait_all = pytest.mark.parametrize(
+    "wait", [wait_all_sync, wait_all_async]
+)
 
 
 def test_counts():
@@ -275,9 +277,9 @@ def test_counts():
     assert sum(Job.objects.group("A").counts().values()) == 0
 
 
-@all_of
-def test_a_group_is_waited_for(wait):
-    """Whatever its jobs end as, and also those that are added meanwhile."""
+@sync_and_async_wait_all
+def test_wait_for_group(wait):
+    """The wait covers jobs added in the meantime, and ends whatever the final statuses are."""
     JobFactory(group="a")
     JobFactory(queue="other")
     with (
@@ -288,15 +290,15 @@ def test_a_group_is_waited_for(wait):
         add.using(group="a").dispatch(1, 2)
         pause.resume()
         for outcome in (Succeeded("7"), Failed(ERROR)):
-            (held,) = claim(1, "default")
-            Job.objects.settle([(held, outcome)])
-        numbers = waiter.result()
-    assert (numbers["succeeded"], numbers["failed"]) == (1, 1)
-    assert (numbers["pending"], numbers["running"]) == (0, 0)
+            (claimed_job,) = claim(1, "default")
+            Job.objects.settle([(claimed_job, outcome)])
+        counts = waiter.result()
+    assert (counts["succeeded"], counts["failed"]) == (1, 1)
+    assert (counts["pending"], counts["running"]) == (0, 0)
 
 
-@all_of
-def test_some_of_a_group_are_counted_and_waited_for(wait):
+@sync_and_async_wait_all
+def test_counts_and_wait_on_sliced_queryset(wait):
     JobFactory.create_batch(3, group="a", succeeded=True)
     JobFactory(group="a")
     jobs = Job.objects.group("a").order_by("pk")
@@ -308,45 +310,45 @@ def test_some_of_a_group_are_counted_and_waited_for(wait):
         wait(jobs[2:], 0)
 
 
-@pytest.mark.parametrize("verb", ["counts", "wait", "await_all", "cancel", "retry"])
-def test_combined_querysets_are_refused(verb):
+@pytest.mark.parametrize("method", ["counts", "wait", "await_all", "cancel", "retry"])
+def test_combined_querysets_are_rejected(method):
     job = JobFactory(group="a")
     jobs = Job.objects.group("a").union(Job.objects.group("b"))
-    call = getattr(jobs, verb)
-    call = async_to_sync(call) if verb == "await_all" else call
-    told = r"created by union\(\). Build the queryset with filter\(\) .* with pk__in"
-    with pytest.raises(TypeError, match=told):
+    call = getattr(jobs, method)
+    call = async_to_sync(call) if method == "await_all" else call
+    message = r"created by union\(\). Build the queryset with filter\(\) .* with pk__in"
+    with pytest.raises(TypeError, match=message):
         call()
     assert set(Job.objects.pending()) == {job}
 
 
-@all_of
-def test_a_group_that_does_not_end(wait):
+@sync_and_async_wait_all
+def test_wait_for_unfinished_group_times_out(wait):
     JobFactory(group="a")
     JobFactory(group="a", succeeded=True)
     with pytest.raises(WaitTimeout, match="after 0 s waiting for 1 of 2 jobs"):
         wait(Job.objects.group("a"), 0)
 
 
-@all_of
-def test_a_group_without_jobs_has_ended(wait):
+@sync_and_async_wait_all
+def test_wait_for_empty_group_returns_immediately(wait):
     assert sum(wait(Job.objects.group("a")).values()) == 0
 
 
 def test_a_group_is_cancelled():
-    mine, other = JobFactory(group="a"), JobFactory(group="b")
-    assert Job.objects.group("a").cancel().cancelled == {mine.pk}
+    job, other = JobFactory(group="a"), JobFactory(group="b")
+    assert Job.objects.group("a").cancel().cancelled == {job.pk}
     assert set(Job.objects.pending()) == {other}
 
 
-def test_waiting_is_for_a_chosen_set_of_jobs():
+def test_wait_is_not_available_on_the_manager_or_in_templates():
     assert not hasattr(Job.objects, "wait")
     assert not hasattr(Job.objects, "await_all")
-    for verb in (Job.objects.all().wait, Job().wait, Job().await_result):
-        assert verb.alters_data  # a page must not hang
+    for method in (Job.objects.all().wait, Job().wait, Job().await_result):
+        assert method.alters_data  # A template must not block.
 
 
-def test_jobs_of_a_task_under_all_its_names():
+def test_of_task_includes_aliases():
     with temporary_task(lambda: None, name="tests.new", aliases=["tests.old"]) as task:
         jobs = {JobFactory(task="tests.new"), JobFactory(task="tests.old")}
         JobFactory()
@@ -354,7 +356,7 @@ def test_jobs_of_a_task_under_all_its_names():
         assert set(Job.objects.of_task("tests.old")) == jobs
 
 
-def test_a_job_that_is_retried_before_the_jobs_are_counted_is_waited_for():
+def test_job_retried_before_the_final_count_is_waited_for():
     job = JobFactory(failed=True)
 
     def wait():

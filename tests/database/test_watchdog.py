@@ -1,4 +1,4 @@
-"""worker.child.watchdog: which threads count as stalled. The tests drive the ticks themselves."""
+"""Tests for which threads the watchdog reports as stalled. Most tests call tick() directly."""
 
 import asyncio
 import bdb
@@ -42,23 +42,25 @@ def detector():
 
 @pytest.fixture
 def working(detector):
-    made = Working()
-    yield made
-    made.executor.close(DEADLINE, 0)
+    harness = Working()
+    yield harness
+    harness.executor.close(DEADLINE, 0)
 
 
 def stalled_after(detector, seconds=TIMEOUT):
-    """Return the stalled threads, as if so many seconds had passed in an instant."""
+    """Simulate that `seconds` have passed and return the stalled threads."""
     detector.tick(0)
     return detector.tick(seconds)
 
 
 def assert_no_stall(detector, seconds=1e6):
-    """Other threads may be caught in mid-step, but a thread that is blocked always would be."""
+    """Retry the check: a busy thread may look stalled once, but a blocked one does every time."""
     eventually(lambda: not stalled_after(detector, seconds))
 
 
-def stall_of(detector, thread):
+def wait_for_stall(detector, thread):
+    """Wait until `thread` is the only stalled thread, and return the stall's description."""
+
     def only_that_one():
         stall = watchdog.describe(stalled_after(detector))
         return stall.threads == thread and stall
@@ -66,8 +68,8 @@ def stall_of(detector, thread):
     return eventually(only_that_one)
 
 
-class Block:
-    """Blocks the thread that calls it, until the end of the `with` block."""
+class Blocker:
+    """A callable that blocks its calling thread until the `with` block exits."""
 
     def __init__(self):
         self.entered, self._left = threading.Event(), threading.Event()
@@ -87,8 +89,8 @@ class Block:
 
 
 @contextlib.contextmanager
-def job_of(function, **given):
-    with registered(function, **given):
+def job_for_function(function, **task_options):
+    with registered(function, **task_options):
         yield JobFactory(task=NAME, args=[])
 
 
@@ -119,10 +121,10 @@ async def query():
 def test_hang_in_the_workers_code_is_a_stall(
     detector, working, function, is_atomic, owner, name, thread
 ):
-    with job_of(function, atomic=is_atomic), paused(owner, name) as pause:
+    with job_for_function(function, atomic=is_atomic), paused(owner, name) as pause:
         [job] = working.start_all()
         pause.wait()
-        stall = stall_of(detector, thread)
+        stall = wait_for_stall(detector, thread)
         assert stall.jobs == {(job.token, job.id)}
         assert stall.stacks.startswith(f"{thread} (stalled):\n")
         pause.resume()
@@ -151,7 +153,7 @@ def test_retries_are_a_stall_if_the_process_is_the_cause(
         return watched in detector.tick(0)
 
     with liveness.Watched() as watched, liveness.Paused():
-        # The gap, as after a suspend, counts as no more than one pause between tries.
+        # A long gap, as after a system suspend, counts as at most one pause between retries.
         assert [fail_at(seconds) for seconds in (1, 1000, 1004)] == [False] * 3
         assert fail_at(1008) == is_stall
         retry.worked()
@@ -160,27 +162,29 @@ def test_retries_are_a_stall_if_the_process_is_the_cause(
 
 def test_hang_in_the_step_store_is_a_stall(detector):
     steps = step_store.StepStore("default")
-    with Block() as block:
+    with Blocker() as block:
         steps._ask(block)
         block.wait()
-        stall_of(detector, "leasequeue-steps")
+        wait_for_stall(detector, "leasequeue-steps")
     steps.close(DEADLINE)
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_dead_job_thread_is_a_stall(detector, working, monkeypatch):
     monkeypatch.setattr(executor.transaction_renewal, "enter", lambda run: 1 / 0)
-    with job_of(plain):
+    with job_for_function(plain):
         [job] = working.start_all()
-        eventually(lambda: "has died" in stall_of(detector, "leasequeue-1").stacks)
-    assert stall_of(detector, "leasequeue-1").jobs == {(job.token, job.id)}
+        eventually(
+            lambda: "has died" in wait_for_stall(detector, "leasequeue-1").stacks
+        )
+    assert wait_for_stall(detector, "leasequeue-1").jobs == {(job.token, job.id)}
 
 
 @pytest.mark.parametrize(
     "where", ["task", "atomic", "on_commit", "callback", "job_started", "job_settled"]
 )
-def test_hang_in_project_code_is_no_stall(detector, working, where):
-    block = Block()
+def test_hang_in_user_code_is_not_a_stall(detector, working, where):
+    block = Blocker()
 
     def function():
         if where in ("task", "atomic"):
@@ -188,14 +192,14 @@ def test_hang_in_project_code_is_no_stall(detector, working, where):
         elif where == "on_commit":
             transaction.on_commit(block)
 
-    given = {"atomic": where in ("atomic", "on_commit")}
+    task_options = {"atomic": where in ("atomic", "on_commit")}
     if where == "callback":
-        given["on_success"] = lambda ended: block()
+        task_options["on_success"] = lambda ended: block()
     with contextlib.ExitStack() as stack:
         if where.startswith("job_"):
             getattr(signals, where).connect(block)
             stack.callback(getattr(signals, where).disconnect, block)
-        stack.enter_context(job_of(function, **given))
+        stack.enter_context(job_for_function(function, **task_options))
         with block:
             [job] = working.start_all()
             block.wait()
@@ -204,13 +208,13 @@ def test_hang_in_project_code_is_no_stall(detector, working, where):
 
 
 def test_task_that_blocks_the_event_loop_stalls_no_other_job(detector):
-    working, block = Working(async_tasks=2), Block()
+    working, block = Working(async_tasks=2), Blocker()
 
     async def function():
         block()
 
     # Both runs have started before either task is called.
-    with job_of(function) as first:
+    with job_for_function(function) as first:
         JobFactory(task=first.task, args=[])
         with block:
             jobs = working.start_all()
@@ -221,15 +225,15 @@ def test_task_that_blocks_the_event_loop_stalls_no_other_job(detector):
 
 
 def test_event_loop_that_a_finished_task_left_blocked_is_a_stall(detector, working):
-    block = Block()
+    block = Blocker()
 
     async def function():
         asyncio.get_running_loop().call_soon(block)
 
-    with job_of(function), block:
+    with job_for_function(function), block:
         [job] = working.start_all()
         block.wait()
-        assert "in __call__" in stall_of(detector, "leasequeue-async").stacks
+        assert "in __call__" in wait_for_stall(detector, "leasequeue-async").stacks
     assert working.word(job) == "succeeded"
     assert_no_stall(detector)
 
@@ -239,14 +243,14 @@ def test_task_that_stops_the_event_loop_stops_no_job(working):
         asyncio.get_running_loop().stop()
         await asyncio.sleep(0)
 
-    with job_of(function):
+    with job_for_function(function):
         [job] = working.start_all()
         assert working.word(job) == "succeeded"
 
 
-def test_worker_stopped_receiver_gets_only_the_shutdown_timeout_too(detector):
+def test_worker_stopped_receiver_is_a_stall_after_shutdown_timeout(detector):
     worker = InProcess(options(drain=True, shutdown_timeout=100), DrainProgress())
-    block = Block()
+    block = Blocker()
     signals.worker_stopped.connect(block)
     try:
         with with_worker_tasks(), in_thread(worker.run), block:
@@ -259,7 +263,7 @@ def test_worker_stopped_receiver_gets_only_the_shutdown_timeout_too(detector):
         signals.worker_stopped.disconnect(block)
 
 
-def test_lock_wait_gets_the_databases_time_limit_too(second_connection):
+def test_lock_wait_is_a_stall_only_after_the_statement_timeout(second_connection):
     job, ignored = JobFactory(), liveness.all_watched()
 
     def stalls_only_after_an_hour():
@@ -282,9 +286,9 @@ def test_lock_wait_gets_the_databases_time_limit_too(second_connection):
 
 
 def test_slow_database_calls_of_one_step_do_not_add_up(detector):
-    """Beside tasks that compute, each statement and each fetched row waits for the GIL."""
+    """While CPU-bound tasks run, every statement and every fetched row waits for the GIL."""
     seconds = 0.6 * (TIMEOUT + watchdog._max_database_wait("default"))
-    first, second = Block(), Block()
+    first, second = Blocker(), Blocker()
 
     def fetch_twice():
         with liveness.Watched():
@@ -302,8 +306,8 @@ def test_slow_database_calls_of_one_step_do_not_add_up(detector):
 
 
 @pytest.mark.parametrize("hook", ["execute wrapper", "connection_created"])
-def test_hook_of_a_connection_is_no_database_wait(detector, hook):
-    block = Block()
+def test_hang_in_connection_hook_is_not_a_database_wait(detector, hook):
+    block = Blocker()
 
     def wrapper(execute, *arguments):
         block()
@@ -320,11 +324,11 @@ def test_hook_of_a_connection_is_no_database_wait(detector, hook):
 
     with in_thread(count), block:
         block.wait()
-        stall_of(detector, "background")
+        wait_for_stall(detector, "background")
 
 
 def test_thread_in_a_debugger_is_not_stalled(detector):
-    block = Block()
+    block = Blocker()
 
     class Debugger(bdb.Bdb):
         def user_line(self, frame):
@@ -342,7 +346,7 @@ def test_thread_in_a_debugger_is_not_stalled(detector):
 
 @pytest.mark.parametrize(("delay", "is_stalled"), [(0, True), (3600, False)])
 def test_late_ticks_do_not_count(monkeypatch, delay, is_stalled):
-    """Ticks are late after a suspend, a SIGSTOP, or a task's C call that held the GIL."""
+    """Ticks are late after a system suspend, a SIGSTOP, or a task's C call that held the GIL."""
     clock = SimpleNamespace(now=itertools.count(0, delay).__next__)
     monkeypatch.setattr(watchdog, "clock", clock)
     reports = []
@@ -371,15 +375,15 @@ def test_in_process_worker_reports_its_stall_and_its_recovery(caplog, monkeypatc
         try:
             pause.wait()
             eventually(Worker.objects.stalled().exists)
-            kinds = [one.kind for one in health("default", Limits()).problems]
+            kinds = [item.kind for item in health("default", Limits()).problems]
             assert kinds == ["workers", "stalled"]
             eventually(lambda: "leasequeue-loop (stalled)" in caplog.text)
-            errors = [one for one in caplog.records if one.levelno == logging.ERROR]
-            assert [one.worker for one in errors] == [worker.name]
+            errors = [item for item in caplog.records if item.levelno == logging.ERROR]
+            assert [item.worker for item in errors] == [worker.name]
             pause.resume()
             eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
             eventually(Worker.objects.live().exists)
-            assert [one.kind for one in health("default", Limits()).problems] == [
+            assert [item.kind for item in health("default", Limits()).problems] == [
                 "stalled"
             ]
         finally:

@@ -1,4 +1,4 @@
-"""`job.why()`: each cause by a job of which it is true, and what the answer costs."""
+"""Tests for job.why(): one scenario for each cause, and the number of queries."""
 
 import re
 from datetime import timedelta
@@ -26,15 +26,15 @@ from tests.tasks import add
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
 
 ADD = "tests.tasks.add"
-# The names that each cause's data may have, as docs/troubleshooting.md tells them.
+# The keys allowed in each cause's data, as documented in docs/troubleshooting.md.
 CAUSES = (ROOT / "docs/troubleshooting.md").read_text().partition("\n## Causes\n")[2]
-DATA = {
+DOCUMENTED_DATA_KEYS = {
     kind: set(re.findall(r"`(\w+)`", names))
     for kind, names in re.findall(
         r"^- `(\w+)`(.*(?:\n  .*)*)", CAUSES.partition("\n## ")[0], re.M
     )
 }
-DATA["lease_past"] = DATA["running"]
+DOCUMENTED_DATA_KEYS["lease_past"] = DOCUMENTED_DATA_KEYS["running"]
 ERROR = {
     "exception_class": "builtins.OSError",
     "message": "no route\nto the host",
@@ -49,26 +49,26 @@ def worker(db):
 
 
 def causes(job):
-    """Return why the job is not running, whose data is as documented."""
-    found = job.why()
-    for cause in found:
-        assert set(cause.data) <= DATA[cause.kind], cause
-    return found
+    """Return job.why(), asserting that each cause has only documented data keys."""
+    result = job.why()
+    for cause in result:
+        assert set(cause.data) <= DOCUMENTED_DATA_KEYS[cause.kind], cause
+    return result
 
 
-def kinds(job):
+def cause_kinds(job):
     return [cause.kind for cause in causes(job)]
 
 
-def only(job, kind):
-    """Return the one cause that a job has."""
+def get_only_cause(job, kind):
+    """Assert that the job has exactly one cause, of type `kind`, and return it."""
     [cause] = causes(job)
     assert cause.kind is kind, cause
     return cause
 
 
-def ran(outcome, **values):
-    """Return a job whose run has ended with `outcome`, which is called with the claim."""
+def run_with_outcome(outcome, **values):
+    """Dispatch and claim a job, settle it with `outcome(claimed)` and return it."""
     job = add.using(**values).dispatch(1, 2).job
     [claimed] = claim()
     assert Job.objects.settle([(claimed, outcome(claimed))])
@@ -76,24 +76,24 @@ def ran(outcome, **values):
     return job
 
 
-def error_of(claimed, **values):
+def build_error(claimed, **values):
     at = claimed.database_time().isoformat()
     return {**ERROR, "attempt": claimed.attempts + 1, "at": at, **values}
 
 
-# --- The row
+# --- Missing or unrecognized rows
 
 
-def test_no_row():
-    """Removed, rolled back, or never there."""
+def test_missing_job():
+    """The job may have been deleted or rolled back, or may never have existed."""
     job = JobFactory()
     Job.objects.filter(pk=job.pk).delete()
-    cause = only(job, Kind.GONE)
+    cause = get_only_cause(job, Kind.GONE)
     assert cause.data == {"job": job.pk, "database": "default"}
     assert f"no job {job.pk} in database “default”" in str(cause)
 
 
-def test_a_status_of_a_newer_release(monkeypatch):
+def test_unknown_status_from_a_newer_release(monkeypatch):
     job = JobFactory()
     real = read_view
 
@@ -103,81 +103,85 @@ def test_a_status_of_a_newer_release(monkeypatch):
         return seen
 
     monkeypatch.setattr("django_leasequeue.jobs.why.read_view", newer)
-    assert only(job, Kind.UNKNOWN_STATUS).data == {"status": "parked"}
+    assert get_only_cause(job, Kind.UNKNOWN_STATUS).data == {"status": "parked"}
 
 
-# --- It has ended
+# --- Finished jobs
 
 
 def test_succeeded():
     job = JobFactory(succeeded=True)
-    cause = only(job, Kind.SUCCEEDED)
+    cause = get_only_cause(job, Kind.SUCCEEDED)
     assert cause.data["at"] == job.finished_at
     assert local_time(job.finished_at) in cause.sentence
 
 
 def test_failed():
-    cause = only(JobFactory(failed=True), Kind.FAILED)
+    cause = get_only_cause(JobFactory(failed=True), Kind.FAILED)
     assert cause.data["exception_class"] == "builtins.ValueError"
     assert "1 of 1 attempts: ValueError: as asked" in cause.sentence
 
 
 @pytest.mark.parametrize("broken", [[], "text", [7], [{"message": 7}]])
-def test_failed_with_errors_that_other_code_wrote(broken):
-    cause = only(JobFactory(failed=True, errors=broken), Kind.FAILED)
+def test_failed_with_malformed_errors(broken):
+    cause = get_only_cause(JobFactory(failed=True, errors=broken), Kind.FAILED)
     assert cause.sentence.endswith("no error was recorded.")
 
 
 def test_cancelled():
-    """Before it ran, before a retry, and while it ran."""
+    """The message says whether the job was cancelled before a run, before a retry or
+    during a run.
+    """
     job = JobFactory()
     Job.objects.filter(pk=job.pk).cancel()
-    assert "before it ran" in only(job, Kind.CANCELLED).sentence
-    again = ran(lambda claimed: RetryLater(timedelta(minutes=1), error_of(claimed)))
+    assert "before it ran" in get_only_cause(job, Kind.CANCELLED).sentence
+    again = run_with_outcome(
+        lambda claimed: RetryLater(timedelta(minutes=1), build_error(claimed))
+    )
     Job.objects.filter(pk=again.pk).cancel()
-    assert "waited to run again" in only(again, Kind.CANCELLED).sentence
+    assert "waited to run again" in get_only_cause(again, Kind.CANCELLED).sentence
     job = JobFactory(cancelled=True, claims=1)
-    cause = only(job, Kind.CANCELLED)
+    cause = get_only_cause(job, Kind.CANCELLED)
     assert cause.data["requested_at"] == job.cancel_requested_at
     assert "after a request at" in cause.sentence
 
 
-# --- It runs
+# --- Running jobs
 
 
 def test_running(worker):
     job = JobFactory(leased=True, worker=worker.name)
-    cause = only(job, Kind.RUNNING)
+    cause = get_only_cause(job, Kind.RUNNING)
     assert cause.data["worker"] == worker.name and cause.data["worker_is_live"]
     assert cause.data["until"] == job.processing_until
     assert cause.data["since"] == job.last_attempted_at
     assert local_time(job.processing_until) in cause.sentence
 
 
-def test_running_at_a_worker_that_is_silent(worker):
+def test_running_on_a_worker_without_recent_heartbeat(worker):
     job = JobFactory(leased=True, worker="gone:1")
-    cause = only(job, Kind.RUNNING)
+    cause = get_only_cause(job, Kind.RUNNING)
     assert not cause.data["worker_is_live"]
     assert "has not been seen for a minute" in cause.sentence
 
 
-def test_running_and_asked_to_stop(worker):
+def test_running_with_cancel_requested(worker):
     job = JobFactory(leased=True, worker=worker.name)
     Job.objects.filter(pk=job.pk).update(cancel_requested_at=DatabaseNow())
-    _, asked = job.why()
+    _, cancel_cause = job.why()
     job.refresh_from_db()
-    assert asked.kind is Kind.CANCEL_REQUESTED
-    assert asked.data == {"at": job.cancel_requested_at}
+    assert cancel_cause.kind is Kind.CANCEL_REQUESTED
+    assert cancel_cause.data == {"at": job.cancel_requested_at}
 
 
 @pytest.mark.parametrize(
-    ("task", "of_job", "seconds"),
+    ("task", "job_timeout", "seconds"),
     [(ADD, None, 90), (ADD, 1.5, 1.5), (ADD, 0, None), ("x", 5, 5), ("x", None, None)],
 )
-def test_running_with_a_time_limit(settings, task, of_job, seconds):
-    """Of a task that is not known here, only the dispatch's limit is certain."""
+def test_running_with_a_time_limit(settings, task, job_timeout, seconds):
+    """For an unregistered task, only a timeout given at dispatch is known for certain."""
     settings.LEASEQUEUE = {"TIMEOUT": 90}
-    _, *others = causes(JobFactory(leased=True, task=task, timeout=of_job))
+    _, *others = causes(JobFactory(leased=True, task=task, timeout=job_timeout))
     sentence = f"Its run has a time limit of {seconds} s."
     limit = Cause(Kind.TIME_LIMIT, sentence, {"seconds": seconds})
     assert others == ([limit] if seconds else [])
@@ -190,92 +194,92 @@ def test_running_and_superseded(state):
     assert "cancelled instead of being retried" in str(cause)
 
 
-def test_a_job_that_is_delayed_in_a_new_round_awaits_no_retry():
+def test_job_delayed_in_a_new_round_is_not_reported_as_retry():
     job = JobFactory(max_attempts=1)
-    [held] = claim()
-    error = {**ERROR, "at": (held.claimed_at + timedelta(seconds=1)).isoformat()}
-    Job.objects.settle([(held, Failed(error))])
+    [claimed_job] = claim()
+    error = {**ERROR, "at": (claimed_job.claimed_at + timedelta(seconds=1)).isoformat()}
+    Job.objects.settle([(claimed_job, Failed(error))])
     job.retry()
     Job.objects.all().change(delay=900)
     assert causes(job)[0].kind is Kind.DUE_LATER
 
 
-def test_a_stranger_with_the_id_of_an_instance():
+def test_different_job_that_reuses_the_id_is_reported_as_gone():
     job, _ = add.dispatch(1, 2)
     Job.objects.update(nonce=job.nonce + 1)
     assert [cause.kind for cause in job.why()] == [Kind.GONE]
     assert Job.objects.why(job.pk)[0].kind is not Kind.GONE
 
 
-def test_lease_past(worker):
-    """With who could recover it: here one worker, then none."""
+def test_expired_lease(worker):
+    """NO_WORKER is added when no live worker could recover the job."""
     job = JobFactory(expired=True)
-    cause = only(job, Kind.LEASE_PAST)
+    cause = get_only_cause(job, Kind.LEASE_PAST)
     assert cause.data["worker"] == "another worker"
     worker.delete()
-    assert kinds(job) == [Kind.LEASE_PAST, Kind.NO_WORKER]
+    assert cause_kinds(job) == [Kind.LEASE_PAST, Kind.NO_WORKER]
 
 
-# --- It waits for its time
+# --- Jobs that aren't due yet
 
 
 def test_due_later(worker):
-    # Not in an hour, which within SQLite's millisecond it would still be in.
+    # Stay just under an hour: with SQLite's millisecond clock, a full hour could still remain.
     job = JobFactory(run_at=DatabaseNow(3599))
-    cause = only(job, Kind.DUE_LATER)
+    cause = get_only_cause(job, Kind.DUE_LATER)
     assert cause.data == {"at": job.run_at}
     assert local_time(job.run_at) in cause.sentence and "1 hour" in cause.sentence
 
 
 def test_retry_later(worker):
-    job = ran(
-        lambda claimed: RetryLater(timedelta(minutes=5), error_of(claimed)),
+    job = run_with_outcome(
+        lambda claimed: RetryLater(timedelta(minutes=5), build_error(claimed)),
         max_attempts=3,
     )
-    cause = only(job, Kind.RETRY_LATER)
+    cause = get_only_cause(job, Kind.RETRY_LATER)
     assert cause.data["exception_class"] == "builtins.OSError"
     assert (cause.data["attempts"], cause.data["max_attempts"]) == (1, 3)
     assert "Attempt 1 of 3 failed" in cause.sentence
     assert cause.sentence.endswith("OSError: no route…")
 
 
-def test_a_snooze_is_no_retry(worker):
-    """Also after an attempt that failed: its error is of an earlier run."""
+def test_snooze_is_not_reported_as_retry(worker):
+    """This holds after a failed attempt too, because that error belongs to an earlier run."""
     old = {**ERROR, "attempt": 1, "at": "2026-01-02T03:04:05+00:00"}
     job = add.dispatch(1, 2).job
     Job.objects.filter(pk=job.pk).update(errors=[old], attempts=1, max_attempts=3)
     [claimed] = claim()
     Job.objects.settle([(claimed, Snoozed(timedelta(minutes=5)))])
-    only(job, Kind.DUE_LATER)
+    get_only_cause(job, Kind.DUE_LATER)
     for broken in ["no time", "2026-01-02T03:04:05", 7]:
         Job.objects.filter(pk=job.pk).update(errors=[{**ERROR, "at": broken}])
-        only(job, Kind.DUE_LATER)
+        get_only_cause(job, Kind.DUE_LATER)
 
 
 def test_unknown_task(worker):
     def unknown(claimed):
-        entry = error_of(claimed, exception_class="…exceptions.UnknownTask")
+        entry = build_error(claimed, exception_class="…exceptions.UnknownTask")
         told = error_list.repeatable(entry, claimed.round)
         return RetryLater(timedelta(seconds=30), told, counted=False)
 
-    cause = only(ran(unknown), Kind.UNKNOWN_TASK)
+    cause = get_only_cause(run_with_outcome(unknown), Kind.UNKNOWN_TASK)
     assert cause.data["times"] == 1
     assert "does not know its task" in cause.sentence
 
 
-def test_of_a_job_that_is_not_due_all_that_will_hold_it_up():
+def test_job_not_yet_due_also_lists_future_obstacles():
     job = JobFactory(scheduled=True)
     Queue.objects.pause("default")
-    assert kinds(job) == [Kind.DUE_LATER, Kind.QUEUE_PAUSED, Kind.NO_WORKER]
+    assert cause_kinds(job) == [Kind.DUE_LATER, Kind.QUEUE_PAUSED, Kind.NO_WORKER]
 
 
-# --- It waits for a worker or other jobs
+# --- Jobs that wait for a worker or for other jobs
 
 
 def test_queue_paused(worker):
     job = JobFactory()
     Queue.objects.pause("default", by="ann", reason="The server is down.")
-    cause = only(job, Kind.QUEUE_PAUSED)
+    cause = get_only_cause(job, Kind.QUEUE_PAUSED)
     paused_at = Queue.objects.get().paused_at
     assert cause.data == {
         "queue": "default",
@@ -288,16 +292,19 @@ def test_queue_paused(worker):
         "server is down."
     )
     Queue.objects.resume("default")
-    assert kinds(job) == [Kind.NEXT]
+    assert cause_kinds(job) == [Kind.NEXT]
 
 
 def test_no_worker_is_alive(worker):
-    """One that was not seen for a minute is not."""
+    """A worker that hasn't been seen for a minute doesn't count as alive."""
     job = JobFactory()
     Worker.objects.update(last_seen_at=DatabaseNow(-61))
-    assert only(job, Kind.NO_WORKER).data == {"queue": "default", "workers": 0}
+    assert get_only_cause(job, Kind.NO_WORKER).data == {
+        "queue": "default",
+        "workers": 0,
+    }
     assert list(Worker.objects.silent()) == [worker] and not Worker.objects.live()
-    # It may miss some of its beats.
+    # A live worker may miss a few heartbeats.
     assert LIVE_FOR >= 5 * BEAT_EVERY
 
 
@@ -313,49 +320,49 @@ def test_no_worker_is_alive(worker):
 )
 def test_no_live_worker_takes_the_queue(queues, exclude, taken):
     make_worker(queues=queues, exclude=exclude, tasks=[ADD])
-    found = kinds(JobFactory())
-    assert found == ([Kind.NEXT] if taken else [Kind.QUEUE_NOT_TAKEN])
+    result = cause_kinds(JobFactory())
+    assert result == ([Kind.NEXT] if taken else [Kind.QUEUE_NOT_TAKEN])
 
 
 def test_live_workers_lack_the_task(worker):
-    """Those that take its queue; a name that the worker knows as an alias is known."""
+    """Only the workers of the job's queue count, and an alias of a known task counts as known."""
     make_worker(name="other", queues=["mail"], tasks=["shop.gone"])
-    cause = only(JobFactory(task="shop.gone"), Kind.TASK_MISSING)
+    cause = get_only_cause(JobFactory(task="shop.gone"), Kind.TASK_MISSING)
     assert cause.data == {"task": "shop.gone", "workers": 1}
     with temporary_task(lambda: None, name="new", aliases=["old"]):
         job = JobFactory(task="old")
-        only(job, Kind.TASK_MISSING)
+        get_only_cause(job, Kind.TASK_MISSING)
         Worker.objects.update(tasks=["new"])
-        assert Kind.TASK_MISSING not in kinds(job)
+        assert Kind.TASK_MISSING not in cause_kinds(job)
     Worker.objects.update(tasks={"not": "a list"})
-    assert Kind.TASK_MISSING not in kinds(job)
+    assert Kind.TASK_MISSING not in cause_kinds(job)
 
 
 def test_blocked_by_its_concurrency_key(worker):
-    """It says which jobs have the slots; or that one is free, until a job is called."""
+    """The cause lists the jobs that hold the slots, or reports a free slot not yet handed out."""
     keyed = {"concurrency_key": "tenant:7", "concurrency_limit": 2}
     running = [JobFactory(**keyed) for _ in range(2)]
     job = JobFactory(**keyed)
     claim()
-    told = only(job, Kind.BLOCKED)
-    assert told.data == {"key": "tenant:7", "limit": 2, "jobs": ids(running)}
-    assert f"running jobs: {running[0].pk}, {running[1].pk}." in told.sentence
+    cause = get_only_cause(job, Kind.BLOCKED)
+    assert cause.data == {"key": "tenant:7", "limit": 2, "jobs": ids(running)}
+    assert f"running jobs: {running[0].pk}, {running[1].pk}." in cause.sentence
     Job.objects.running().delete()
-    assert "is free" in only(job, Kind.BLOCKED).sentence
+    assert "is free" in get_only_cause(job, Kind.BLOCKED).sentence
 
 
 def test_waits_for_a_group(worker):
     [*others] = JobFactory.create_batch(2, group="import:7")
     job = Job.objects.dispatch("tests.tasks.add", [1, 2], after_group="import:7").job
-    cause = only(job, Kind.AWAITS_GROUP)
+    cause = get_only_cause(job, Kind.AWAITS_GROUP)
     assert cause.data == {"group": "import:7", "left": 2}
     assert "which has 2 unfinished jobs" in cause.sentence
     Job.objects.filter(pk__in=[other.pk for other in others]).delete()
-    assert "is done" in only(job, Kind.AWAITS_GROUP).sentence
+    assert "is done" in get_only_cause(job, Kind.AWAITS_GROUP).sentence
 
 
-def test_runs_alone(worker):
-    """After it lost a worker; with its place among those that run alone."""
+def test_suspect_job_runs_in_its_own_process(worker):
+    """A job whose worker was lost is queued only among the other suspect jobs."""
     JobFactory.create_batch(3)
     job = JobFactory(suspect=1, recoveries=2)
     alone, place = job.why()
@@ -364,7 +371,7 @@ def test_runs_alone(worker):
 
 
 def test_behind_earlier_jobs(worker):
-    """Those that a claim takes first: by priority, time and id; none that wait or are gone."""
+    """Only ready jobs that are claimed earlier (by priority, due time and id) count as ahead."""
     JobFactory(queue="other", priority=9)
     JobFactory(priority=9, scheduled=True)
     JobFactory(priority=9, suspect=1)
@@ -372,35 +379,35 @@ def test_behind_earlier_jobs(worker):
     JobFactory(succeeded=True, priority=9)
     JobFactory(priority=-1)
     first = JobFactory(run_at=DatabaseNow(-60))
-    assert only(first, Kind.NEXT).data["ahead"] == 0
+    assert get_only_cause(first, Kind.NEXT).data["ahead"] == 0
     JobFactory(priority=5)
     JobFactory(priority=7)
-    assert only(first, Kind.BEHIND).sentence == (
+    assert get_only_cause(first, Kind.BEHIND).sentence == (
         "It is waiting behind 2 jobs of its queue."
     )
     second = JobFactory(run_at=first.run_at)
-    assert only(second, Kind.BEHIND).data == {
+    assert get_only_cause(second, Kind.BEHIND).data == {
         "ahead": 3,
         "more": False,
         "workers": [worker.name],
     }
 
 
-def test_behind_more_than_are_counted(worker, monkeypatch):
+def test_count_of_jobs_ahead_is_capped(worker, monkeypatch):
     monkeypatch.setattr(why, "MOST_AHEAD", 3)
     JobFactory.create_batch(4)
-    cause = only(JobFactory(), Kind.BEHIND)
+    cause = get_only_cause(JobFactory(), Kind.BEHIND)
     assert cause.data["more"] and cause.data["ahead"] == 3
     assert "more than 3 jobs" in cause.sentence
 
 
 def test_next(worker):
-    cause = only(JobFactory(), Kind.NEXT)
+    cause = get_only_cause(JobFactory(), Kind.NEXT)
     assert cause.data["workers"] == [worker.name]
 
 
 def test_read_only(worker):
-    """As in maintenance, or at a standby."""
+    """A database is read-only during maintenance or on a standby, for example."""
     switch = {
         "postgresql": "SET transaction_read_only = on",
         "sqlite": "PRAGMA query_only = 1",
@@ -411,23 +418,23 @@ def test_read_only(worker):
     with connection.cursor() as cursor:
         cursor.execute(switch)
         try:
-            assert kinds(job) == [Kind.READ_ONLY]
+            assert cause_kinds(job) == [Kind.READ_ONLY]
         finally:
             if connection.vendor == "sqlite":
                 cursor.execute("PRAGMA query_only = 0")
 
 
-def test_with_more_live_workers_than_are_read_nothing_is_said_of_what_they_lack(
+def test_missing_queue_or_task_is_not_reported_with_too_many_workers(
     worker, monkeypatch
 ):
     monkeypatch.setattr("django_leasequeue.jobs.causes.MOST_WORKERS", 1)
     Worker.objects.update(queues=["mail"])
     make_worker(name="second", queues=["mail"], tasks=[])
     job = JobFactory()
-    assert kinds(job) == [Kind.NEXT]
+    assert cause_kinds(job) == [Kind.NEXT]
 
 
-# --- The answer
+# --- The return value
 
 
 @pytest.mark.parametrize(
@@ -436,13 +443,13 @@ def test_with_more_live_workers_than_are_read_nothing_is_said_of_what_they_lack(
 )
 def test_a_job_with_an_expiry(seconds, expected):
     job = JobFactory(expires_at=DatabaseNow(seconds))
-    found = causes(job)
-    assert [cause.kind for cause in found] == expected
-    assert found[-1].data == {"at": job.expires_at}
-    assert local_time(job.expires_at) in found[-1].sentence
+    result = causes(job)
+    assert [cause.kind for cause in result] == expected
+    assert result[-1].data == {"at": job.expires_at}
+    assert local_time(job.expires_at) in result[-1].sentence
 
 
-def test_a_rate_holds_it_back_and_then_its_line():
+def test_rate_limited_and_then_in_waiting_line():
     limits = [{"key": "k", "limit": 1, "per": 3600}]
     _, job = JobFactory.create_batch(2, limits=limits, blocked=Blocked.NO_BUT_LIMITED)
     make_worker()
@@ -455,13 +462,13 @@ def test_a_rate_holds_it_back_and_then_its_line():
 
 
 def test_every_kind_has_a_test():
-    """Each is named above as what a job's answer is."""
+    """Every type of cause is mentioned in this file."""
     text = Path(__file__).read_text()
     missing = [kind.name for kind in Kind if f"Kind.{kind.name}" not in text]
     assert missing == []
 
 
-def test_what_machines_get():
+def test_cause_as_dict():
     job = JobFactory(scheduled=True)
     make_worker(queues=["*"], tasks=[ADD])
     [cause] = Job.objects.why(job.pk)
@@ -473,11 +480,11 @@ def test_what_machines_get():
     }
 
 
-def test_of_another_database():
+def test_job_on_another_database():
     job = JobFactory(using="other", scheduled=True)
     make_worker()
     assert Job.objects.why(job.pk)[0].kind is Kind.GONE
-    assert kinds(job) == [Kind.DUE_LATER, Kind.NO_WORKER]
+    assert cause_kinds(job) == [Kind.DUE_LATER, Kind.NO_WORKER]
 
 
 @pytest.mark.django_db(transaction=True)
@@ -487,17 +494,17 @@ def test_async(worker):
     async def both():
         return await job.awhy(), await Job.objects.awhy(job.pk)
 
-    mine, same = async_to_sync(both)()
-    assert mine == same and mine[0].kind is Kind.DUE_LATER
+    from_instance, from_manager = async_to_sync(both)()
+    assert from_instance == from_manager and from_instance[0].kind is Kind.DUE_LATER
 
 
-def test_it_is_for_the_whole_table():
+def test_why_is_rejected_on_a_filtered_queryset():
     with pytest.raises(TypeError, match="whole table"):
         Job.objects.filter(queue="mail").why(1)
 
 
 @pytest.mark.parametrize(
-    ("values", "most"),
+    ("values", "expected_queries"),
     [
         ({}, 7),
         ({"scheduled": True}, 4),
@@ -506,28 +513,31 @@ def test_it_is_for_the_whole_table():
         ({"failed": True}, 1),
     ],
 )
-def test_statements(worker, values, most):
-    """A small number, the same however many jobs and workers there are; no locks."""
+def test_query_count(worker, values, expected_queries):
+    """The count is small and independent of the number of jobs and workers. No row is locked."""
     JobFactory.create_batch(5, priority=5)
     for number in range(5):
         make_worker(name=f"w{number}", queues=["*"], tasks=[ADD])
     job = JobFactory(**values)
     with statements() as seen:
         job.why()
-    assert len(seen) == most, seen
+    assert len(seen) == expected_queries, seen
     assert not [sql for sql in seen if "FOR UPDATE" in sql or "UPDATE " in sql]
     assert not [sql for sql in seen if "kwargs" in sql]
 
 
-def test_a_follower_tells_how_far_its_predecessors_are():
+def test_follower_reports_the_state_of_its_predecessors():
     first, second = JobFactory.create_batch(2)
     job, _ = Job.objects.dispatch("tests.tasks.add", [1, 2], after=[first, second])
     assert job.why()[0].kind is Kind.AWAITS_JOBS
     assert (
         f"2 jobs that have not finished yet, the oldest being job {first.pk}."
     ) in str(job.why()[0])
-    for status, words in ("succeeded", "will unblock it"), ("failed", "will cancel it"):
+    for status, expected_text in (
+        ("succeeded", "will unblock it"),
+        ("failed", "will cancel it"),
+    ):
         Job.objects.exclude(pk=job.pk).update(
             status=status, finished_at=first.created_at
         )
-        assert words in str(job.why()[0])
+        assert expected_text in str(job.why()[0])

@@ -33,7 +33,7 @@ def test_database_without_migrations():
         call_command("runjobs", "--drain", "--in-process", database=alias, verbosity=0)
         assert [job.result for job in jobs] == [3, 3]
 
-        # Tables of an older release lack columns.
+        # Simulate the tables of an older release, which lack a column.
         with connections[alias].schema_editor() as editor:
             editor.remove_field(Job, Job._meta.get_field("nonce"))
         assert missing_migrations(alias)[0] == "0001_initial"

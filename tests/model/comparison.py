@@ -2,87 +2,101 @@
 
 from django.db import connection
 
-from tests.model.driver import Driver, rows_of
+from tests.model.driver import Driver, get_model_rows
 from tests.model.reference import Model, call
 
-# Seconds that pass after each call. The longest that the docs let a worker be late is 30.
-TICK = 60
-# The causes of a job that waits only for its turn.
-_TURN = {"next", "behind", "in_line"}
-_REFUSALS = [("raises", name) for name in ("ValueError", "JobGone", "DedupConflict")]
+# The clock advances by this many seconds after each call. The docs allow a worker to be
+# at most 30 seconds late.
+SECONDS_PER_STEP = 60
+# The causes that why() reports for a job that is only waiting for its turn.
+_WAITING_FOR_TURN_CAUSES = {"next", "behind", "in_line"}
+_VALIDATION_ERRORS = [
+    ("raises", name) for name in ("ValueError", "JobGone", "DedupConflict")
+]
 
 
 class Comparison:
-    """A model and an empty real queue, which must agree after each step."""
+    """A reference model and an initially empty real queue, which must agree after each step."""
 
     def __init__(self):
         self.model, self.driver = Model(connection.vendor), Driver()
         self.calls = []
-        self._explained = {}
+        self._last_checked_states = {}
 
     def step(self, call_, compare=True):
-        """Make the call, check followers, compare, let a TICK pass, and return the answer."""
+        """Make the call, check followers, compare the states and advance the clock.
+
+        Return the result of the call.
+        """
         self.calls.append(call_)
         try:
-            answer = self.apply(call_)
+            result = self.apply(call_)
             self.apply(call("check_followers"))
             if compare:
                 self.compare()
-            self.apply(call("sleep", seconds=TICK))
+            self.apply(call("sleep", seconds=SECONDS_PER_STEP))
         except Exception as error:
             error.calls = self.calls
             error.add_note("\n".join(["The calls:", *(f"{c}," for c in self.calls)]))
             raise
-        return answer
+        return result
 
     def apply(self, call_):
-        """Make the call to both, compare the answers, and return the model's."""
+        """Make the call on the model and on the real queue, and check that the results agree.
+
+        Return the model's result.
+        """
         real = self.driver.apply(call_)
-        if call_.verb == "claim":
+        if call_.operation == "claim":
             call_ = call("claim", **call_.arguments, started=real)
         expected = self.model.apply(call_)
-        if not agrees(call_, real, expected, self.model):
+        if not results_agree(call_, real, expected, self.model):
             raise AssertionError(f"{call_} answers {real}, and the model {expected}.")
         return expected
 
     def compare(self):
-        """Compare the rows, and why() of each job whose row or causes have changed."""
-        expected = rows_of(self.model)
-        if found := differences(self.driver.rows(), expected):
-            raise AssertionError("\n".join(found))
+        """Compare all rows, and compare why() for each job whose row or causes have changed."""
+        expected = get_model_rows(self.model)
+        if mismatches := describe_differences(self.driver.rows(), expected):
+            raise AssertionError("\n".join(mismatches))
         for name, row in expected.items():
             state = row, self.model.why(name)
-            if self._explained.get(name) != state:
-                self._explained[name] = state
+            if self._last_checked_states.get(name) != state:
+                self._last_checked_states[name] = state
                 self.apply(call("why", job=name))
 
 
-def agrees(call_, real, expected, model, in_transaction=False):
-    """Whether the docs allow the real answer where the model gives the expected one."""
+def results_agree(call_, real, expected, model, in_transaction=False):
+    """Return whether the docs allow the `real` result where the model returns `expected`."""
     if real == expected:
         return True
-    if call_.verb == "atomic":
-        answers = zip(call_.arguments["calls"], real, expected, strict=True)
-        return all(agrees(*three, model, in_transaction=True) for three in answers)
-    if call_.verb in ("dispatch_many", "chain"):
-        # Of several mistakes in one call, any may be reported.
-        return real in _REFUSALS and expected in _REFUSALS
-    if call_.verb == "why" and real:
-        open_kinds = set()
+    if call_.operation == "atomic":
+        results = zip(call_.arguments["calls"], real, expected, strict=True)
+        return all(
+            results_agree(*triple, model, in_transaction=True) for triple in results
+        )
+    if call_.operation in ("dispatch_many", "chain"):
+        # If a call has several invalid specs, the error for any of them may be raised.
+        return real in _VALIDATION_ERRORS and expected in _VALIDATION_ERRORS
+    if call_.operation == "why" and real:
+        optional_causes = set()
         if in_transaction:
-            # The row shows requests to a running job only after the commit.
-            open_kinds |= {"cancel_requested", "superseded"}
+            # Requests to a running job are only written to its row after the commit.
+            optional_causes |= {"cancel_requested", "superseded"}
         if in_transaction or any(j.limits or j.expires_at for j in model.jobs.values()):
-            # Until a claim has found that a limit is full or that a job has expired, the job
-            # counts as waiting for its turn.
-            real, expected = real - _TURN, expected - _TURN
-            open_kinds.add("blocked")
-        return expected - open_kinds <= real <= expected
+            # Until a claim notices that a limit is full or that a job has expired, the
+            # real queue reports the job as waiting for its turn.
+            real, expected = (
+                real - _WAITING_FOR_TURN_CAUSES,
+                expected - _WAITING_FOR_TURN_CAUSES,
+            )
+            optional_causes.add("blocked")
+        return expected - optional_causes <= real <= expected
     return False
 
 
-def differences(real, expected):
-    """Return a line for each difference between Driver.rows() and rows_of() a model."""
+def describe_differences(real, expected):
+    """Return a message for each difference between Driver.rows() and get_model_rows()."""
     if real.keys() != expected.keys():
         return [f"The jobs are {list(real)}, and in the model {list(expected)}."]
     return [

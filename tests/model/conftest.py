@@ -7,6 +7,8 @@ from tests.model import driver
 @pytest.fixture(autouse=True)
 def modelled_project(settings, monkeypatch):
     settings.LEASEQUEUE = driver.SETTINGS
-    registry.names()  # imports the project's tasks, which are to stay registered
+    # Import the project's tasks before the registry is patched, so that they stay
+    # registered afterwards.
+    registry.names()
     monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
     driver.register_tasks()

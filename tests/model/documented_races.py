@@ -1,31 +1,37 @@
-"""How two calls that overlap may end, besides as one of their two orders in the reference model.
+"""The documented ways in which two concurrent calls may differ from running one after the other.
 
-Way lists the documented exceptions, and Replay applies them to the model. Like the model, this
-file is a specification and imports nothing of the package. An ending that the manual doesn't
-describe is a bug, and gets no entry here.
+DocumentedRace lists these race conditions, and Replay applies them to the reference
+model. Like the model, this file is a specification and imports nothing from the
+package. A result that the manual doesn't describe is a bug, and must not be added here.
 """
 
 from copy import deepcopy
 from enum import Enum
 from functools import partial
 
-from tests.model.reference import UNFINISHED, call
+from tests.model.reference import UNFINISHED_STATUSES, call
 
-# The search for an allowed ending gives up after so many.
-MAX_ENDINGS = 600
+# The search for an allowed end state stops after about this many candidates.
+MAX_END_STATES = 600
 DEADLOCK = "raises", "OperationalError"
-DISPATCHES = ("dispatch", "dispatch_many", "chain")
-ACTIONS = ("cancel", "retry", "run_now", "change", "force_release", "remove")
+DISPATCH_OPERATIONS = ("dispatch", "dispatch_many", "chain")
+QUERYSET_ACTIONS = ("cancel", "retry", "run_now", "change", "force_release", "remove")
 
 
-class Way(Enum):
-    """A documented exception: its section in docs/, and what happens."""
+class DocumentedRace(Enum):
+    """A race condition that the manual allows. The value is (section in docs/, description)."""
 
-    CHECK = "jobs.md#jobs-that-follow-others", "Followers are checked at any moment."
+    FOLLOWER_CHECK = (
+        "jobs.md#jobs-that-follow-others",
+        "Followers are checked at any moment.",
+    )
     BUSY = "jobs.md#manage-jobs", "An action lists a job as busy that is being changed."
     GONE = "jobs.md#manage-jobs", "An action lists a job that was just removed as gone."
-    BY_JOB = "jobs.md#manage-jobs", "An action on several jobs treats each by itself."
-    WORKER_SKIPS = (
+    PER_JOB_ACTION = (
+        "jobs.md#manage-jobs",
+        "An action on several jobs treats each by itself.",
+    )
+    WORKER_SKIPS_LOCKED = (
         "transactions.md#what-a-dispatch-locks",
         "A worker doesn't claim, renew, settle or remove a locked job.",
     )
@@ -41,7 +47,7 @@ class Way(Enum):
         "transactions.md#the-order-of-calls",
         "A run can end before a request to stop, or a mark, reaches its row.",
     )
-    SECOND_TRY = (
+    SUPERSEDE_AFTER_COMMIT = (
         "concurrency.md#only-the-newest",
         "After its commit a dispatch supersedes the older jobs that it finds then.",
     )
@@ -49,7 +55,10 @@ class Way(Enum):
         "concurrency.md#only-the-newest",
         "An older job that stays locked is not superseded.",
     )
-    UNCOUNTED = "dedup.md#deduplication", "`suppressed` can miss a skipped duplicate."
+    UNCOUNTED_DUPLICATE = (
+        "dedup.md#deduplication",
+        "`suppressed` can miss a skipped duplicate.",
+    )
     BOTH_SURVIVE = (
         "concurrency.md#only-the-newest",
         "Two jobs that are dispatched at once may both survive.",
@@ -57,100 +66,120 @@ class Way(Enum):
     DEADLOCK = "dedup.md#errors", "A deadlock rolls the caller's transaction back."
 
 
-def possible_ways(overlap, may_meet_lock, waited_long):
-    """Return the exceptions that can apply to two calls.
+def possible_races(overlap, may_meet_lock, waited_long):
+    """Return the documented races that could have affected two calls.
 
-    `overlap`: False if the first call ended before the second began. `may_meet_lock`: whether a
-    call ran a statement while the other had a transaction open. `waited_long`: whether a call
-    polled for a lock for a quarter of a second.
+    - `overlap` is False if the first call ended before the second began.
+    - `may_meet_lock` is True if one call ran a statement while the other had a
+      transaction open.
+    - `waited_long` is True if a call polled for a lock for a quarter of a second.
     """
     if not overlap:
-        return {Way.CHECK}
-    possible = set(Way)
+        return {DocumentedRace.FOLLOWER_CHECK}
+    possible = set(DocumentedRace)
     if not may_meet_lock:
-        possible -= {Way.WORKER_SKIPS, Way.DEADLOCK}
+        possible -= {DocumentedRace.WORKER_SKIPS_LOCKED, DocumentedRace.DEADLOCK}
     if not waited_long:
-        possible -= {Way.UNCOUNTED, Way.STAYS_LOCKED}
+        possible -= {DocumentedRace.UNCOUNTED_DUPLICATE, DocumentedRace.STAYS_LOCKED}
     return possible
 
 
-def endings(model, calls, answers, possible):
-    """Yield (answers, model, ways) for each allowed ending, those with the fewest choices first.
+def allowed_end_states(model, calls, results, possible):
+    """Yield (results, model, races) for each allowed end state, simplest first.
 
-    `answers`: the real ones, which show the jobs that were busy. `possible`: the result of
-    possible_ways(). Calls that did not overlap have only one order.
+    `results` are the real queue's results, which show which jobs were busy. `possible`
+    is the return value of possible_races(). Calls that did not overlap are tried in
+    only one order.
     """
-    overlap = possible != {Way.CHECK}
+    overlap = possible != {DocumentedRace.FOLLOWER_CHECK}
     untried = [(first, ()) for first in ([0, 1] if overlap else [0])]
     for first, choices in untried:
         replay = Replay(deepcopy(model), choices, possible)
-        yield replay.run(calls, answers, first), replay.model, replay.ways
-        if len(untried) < MAX_ENDINGS:
-            later = range(max(choices, default=-1) + 1, replay.questions)
+        yield replay.run(calls, results, first), replay.model, replay.races
+        if len(untried) < MAX_END_STATES:
+            later = range(max(choices, default=-1) + 1, replay.decision_count)
             untried += [(first, (*choices, number)) for number in later]
 
 
 class Replay:
-    """Make two calls to the model. `choices`: the numbers of the questions to answer with yes.
+    """One possible interleaving of two calls on the reference model.
 
-    A call is a generator, which yields to let the other call go on, and returns its answer.
+    The points at which a documented race could occur are numbered in the order in which
+    they are reached. `choices` contains the numbers of the points at which the race
+    does occur.
+
+    Each call runs as a generator that yields to let the other call continue, and
+    returns its result.
     """
 
     def __init__(self, model, choices, possible):
         self.model, self.choices, self.possible = model, choices, possible
-        self.questions, self.ways = 0, set()
+        self.decision_count, self.races = 0, set()
         self.old_jobs = list(model.jobs)
-        # The writes that the current call has put off until after its commit: (name, write).
+        # The writes that the current call has deferred until after its commit, as (job
+        # name, write function).
         self.deferred = []
 
-    def explains(self, way):
-        """Return whether the exception, which a real answer shows, is possible."""
-        self.ways |= {way} & self.possible
-        return way in self.possible
+    def record_observed_race(self, race):
+        """Record a race that is evident from a real result, and return whether it was possible."""
+        self.races |= {race} & self.possible
+        return race in self.possible
 
-    def happens(self, way):
-        """Ask whether the exception happens at this point."""
-        if way not in self.possible:
+    def race_occurs(self, race):
+        """Return whether the race occurs at this point of the replay, according to `choices`."""
+        if race not in self.possible:
             return False
-        self.questions += 1
-        if self.questions - 1 in self.choices:
-            self.ways.add(way)
+        self.decision_count += 1
+        if self.decision_count - 1 in self.choices:
+            self.races.add(race)
             return True
         return False
 
     def run(self, calls, real, first):
-        """Return the answers of the two calls, of which the one at index `first` begins."""
-        running = {n: self.whole_call(calls[n], real[n]) for n in (first, 1 - first)}
-        answers, deferred = [None, None], [[], []]
+        """Interleave the two calls, starting with the one at index `first`; return
+        their results.
+        """
+        running = {
+            n: self.call_and_write_deferred(calls[n], real[n])
+            for n in (first, 1 - first)
+        }
+        results, deferred = [None, None], [[], []]
         while running:
             for number, steps in list(running.items()):
                 self.deferred = deferred[number]
                 try:
                     next(steps)
                 except StopIteration as end:
-                    answers[number] = end.value
+                    results[number] = end.value
                     del running[number]
                 is_awaited = any(j.awaits_jobs or j.after_group for j in self.jobs)
-                if running and is_awaited and self.happens(Way.CHECK):
+                if (
+                    running
+                    and is_awaited
+                    and self.race_occurs(DocumentedRace.FOLLOWER_CHECK)
+                ):
                     self.model.check_followers()
         self.model.check_followers()
-        return answers
+        return results
 
     @property
     def jobs(self):
         return list(self.model.jobs.values())
 
-    def whole_call(self, call_, real):
-        """Make a connection's call, and then the writes that it has put off."""
-        answer = yield from self.call(call_, real)
+    def call_and_write_deferred(self, call_, real):
+        """Make one connection's call, then apply the writes that it deferred."""
+        result = yield from self.call(call_, real)
         if self.deferred:
             yield
             self.write_deferred()
-        return answer
+        return result
 
-    def is_late(self):
-        """Ask whether a write to a running job is put off. After one, all are."""
-        return bool(self.deferred) or self.happens(Way.LATE_WRITE)
+    def should_defer_write(self):
+        """Return whether a write to a running job is deferred until after the commit.
+
+        Once one write has been deferred, all later writes are too.
+        """
+        return bool(self.deferred) or self.race_occurs(DocumentedRace.LATE_WRITE)
 
     def write_deferred(self):
         while self.deferred:
@@ -159,7 +188,9 @@ class Replay:
                 write(self.model, name)
 
     def locks_deferred_job(self, call_):
-        """Whether the call changes a job with a deferred write, which is then made first."""
+        """Return whether the call changes a job with a deferred write, which must be
+        applied first.
+        """
         after = deepcopy(self.model)
         after.apply(call_)
         for name, _ in self.deferred:
@@ -172,49 +203,56 @@ class Replay:
         return False
 
     def call(self, call_, real):
-        """Make a call, which may be part of a transaction. `real`: the real queue's answer."""
-        verb, arguments = call_
-        if verb == "atomic":
+        """Make a call, possibly inside a transaction. `real` is the real queue's result."""
+        operation, arguments = call_
+        if operation == "atomic":
             return (yield from self.atomic(real, **arguments))
-        if verb in ACTIONS:
-            return (yield from self.action(verb, real, **arguments))
-        if verb == "settle":
+        if operation in QUERYSET_ACTIONS:
+            return (yield from self.action(operation, real, **arguments))
+        if operation == "settle":
             return (yield from self.settle(real, **arguments))
-        if verb == "job_cancel":
-            done = yield from self.action(
+        if operation == "job_cancel":
+            names_by_result = yield from self.action(
                 "cancel", {}, [arguments["job"]], may_skip=True
             )
-            return bool(done.keys() & {"cancelled", "requested"})
-        if verb in DISPATCHES:
+            return bool(names_by_result.keys() & {"cancelled", "requested"})
+        if operation in DISPATCH_OPERATIONS:
             return self.dispatch(call_)
-        if verb == "claim":
+        if operation == "claim":
             return (yield from self.claim(real, **arguments))
-        if verb in ("prune", "renew", "release"):
-            return self.skipping_locked(call_, real)
-        way, refusal = _REFUSALS.get(verb, (None, None))
-        if way and real == refusal and self.happens(way):
-            return refusal
+        if operation in ("prune", "renew", "release"):
+            return self.apply_skipping_locked(call_, real)
+        race, locked_result = _RESULTS_WHEN_LOCKED.get(operation, (None, None))
+        if race and real == locked_result and self.race_occurs(race):
+            return locked_result
         return self.model.apply(call_)
 
     def atomic(self, real, calls, commit=True):
-        if real == DEADLOCK and self.explains(Way.DEADLOCK):
+        if real == DEADLOCK and self.record_observed_race(DocumentedRace.DEADLOCK):
             return DEADLOCK
-        answers, real = [], real if isinstance(real, list) else [None] * len(calls)
+        results, real = [], real if isinstance(real, list) else [None] * len(calls)
         if not commit:
-            return (yield from self.rolled_back(self.atomic(real, calls)))
-        for one, its_real in zip(calls, real, strict=True):
-            if answers and self.happens(Way.BETWEEN_CALLS):
+            return (yield from self.run_on_private_copy(self.atomic(real, calls)))
+        for inner_call, inner_real in zip(calls, real, strict=True):
+            if results and self.race_occurs(DocumentedRace.BETWEEN_CALLS):
                 yield
-            if self.deferred and one.verb != "atomic" and self.locks_deferred_job(one):
+            if (
+                self.deferred
+                and inner_call.operation != "atomic"
+                and self.locks_deferred_job(inner_call)
+            ):
                 self.write_deferred()
             model = self.model
             was_in_transaction, model.in_transaction = model.in_transaction, True
-            answers.append((yield from self.call(one, its_real)))
+            results.append((yield from self.call(inner_call, inner_real)))
             model.in_transaction = was_in_transaction
-        return answers
+        return results
 
-    def rolled_back(self, steps):
-        """Make calls to a copy of the model, which follows the other connection's changes."""
+    def run_on_private_copy(self, steps):
+        """Run calls that will be rolled back on a private copy of the model.
+
+        Changes that the other connection makes in the meantime are applied to the copy.
+        """
         shared = self.model, self.deferred
         private = deepcopy(self.model), list(self.deferred)
         while True:
@@ -233,52 +271,76 @@ class Replay:
                 if job != before.get(job.name):
                     own_jobs[job.name] = deepcopy(job)
 
-    def action(self, verb, real, jobs, may_skip=False, **arguments):
-        """Apply a queryset method. `may_skip`: the real answer doesn't show busy jobs."""
-        done = {}
+    def action(self, operation, real, jobs, may_skip=False, **arguments):
+        """Apply a queryset method such as cancel(), allowing for the documented races.
+
+        `may_skip` means that the real result doesn't reveal whether a job was busy.
+        """
+        names_by_result = {}
         busy = real.get("busy", ()) if isinstance(real, dict) else ()
-        if may_skip and self.happens(Way.BUSY):
-            return done
-        if busy and self.explains(Way.BUSY):
-            done["busy"], jobs = set(busy), [one for one in jobs if one not in busy]
+        if may_skip and self.race_occurs(DocumentedRace.BUSY):
+            return names_by_result
+        if busy and self.record_observed_race(DocumentedRace.BUSY):
+            names_by_result["busy"], jobs = (
+                set(busy),
+                [name for name in jobs if name not in busy],
+            )
         parts = [jobs]
-        if len(jobs) > 1 and self.happens(Way.BY_JOB):
-            early = [one for one in jobs if not self.happens(Way.BY_JOB)]
-            late = [one for one in jobs if one not in early]
-            # But a follower is never retried before its predecessors.
-            if not (verb == "retry" and self.follows(early, late)):
+        if len(jobs) > 1 and self.race_occurs(DocumentedRace.PER_JOB_ACTION):
+            early = [
+                name
+                for name in jobs
+                if not self.race_occurs(DocumentedRace.PER_JOB_ACTION)
+            ]
+            late = [name for name in jobs if name not in early]
+            # A follower is never retried before its predecessors, so don't split the
+            # jobs in that case.
+            if not (operation == "retry" and self.any_follows(early, late)):
                 parts = [early, late]
         for index, part in enumerate(parts):
             if index:
                 yield
-            answer = self.act(verb, part, arguments)
-            if isinstance(answer, tuple):
-                return answer
-            for what, names in answer.items():
-                done[what] = done[what] | names if what in done else names
+            result = self.apply_action(operation, part, arguments)
+            if isinstance(result, tuple):
+                return result
+            for category, names in result.items():
+                names_by_result[category] = (
+                    names_by_result[category] | names
+                    if category in names_by_result
+                    else names
+                )
         gone = real.get("gone", set()) if isinstance(real, dict) else set()
-        if gone and gone.isdisjoint(self.model.jobs) and self.explains(Way.GONE):
-            done["gone"] = gone
-        return done
+        if (
+            gone
+            and gone.isdisjoint(self.model.jobs)
+            and self.record_observed_race(DocumentedRace.GONE)
+        ):
+            names_by_result["gone"] = gone
+        return names_by_result
 
-    def act(self, verb, jobs, arguments):
-        """Apply a queryset method to these jobs at one moment."""
+    def apply_action(self, operation, jobs, arguments):
+        """Apply a queryset method to the given jobs, with no other call in between."""
         late = set()
-        if verb == "cancel":
+        if operation == "cancel":
             running = {job.name for job in self.jobs if job.status == "running"}
-            if running & set(jobs) and self.is_late():
+            if running & set(jobs) and self.should_defer_write():
                 late = running & set(jobs)
-        now = [one for one in jobs if one not in late]
-        answer = self.model.apply(call(verb, jobs=now, **arguments))
+        immediate = [one for one in jobs if one not in late]
+        result = self.model.apply(call(operation, jobs=immediate, **arguments))
         if late:
             self.deferred += [(name, _cancel) for name in late]
-            answer["requested"] = late
-        return answer
+            result["requested"] = late
+        return result
 
-    def follows(self, followers, predecessors):
-        """Whether any of the `followers` follows one of the `predecessors`."""
+    def any_follows(self, followers, predecessors):
+        """Return whether any of the `followers` waits for one of the `predecessors`."""
         jobs = self.model.jobs
-        named = {one for name in followers if name in jobs for one in jobs[name].after}
+        named = {
+            predecessor
+            for name in followers
+            if name in jobs
+            for predecessor in jobs[name].after
+        }
         return any(
             name in named or jobs[name].group in named
             for name in predecessors
@@ -287,30 +349,38 @@ class Replay:
 
     def dispatch(self, call_):
         before = deepcopy(self.model.jobs)
-        answer = self.model.apply(call_)
-        if answer[0] == "raises":
-            return answer
+        result = self.model.apply(call_)
+        if result[0] == "raises":
+            return result
         for old in before.values():
-            self.supersede_late_or_never(old)
-        superseding = {one["name"] for one in _specs(call_) if one.get("supersedes")}
-        for name, outcome in [answer] if call_.verb == "dispatch" else answer:
+            self.defer_or_undo_supersede(old)
+        superseding = {spec["name"] for spec in _specs(call_) if spec.get("supersedes")}
+        for name, outcome in [result] if call_.operation == "dispatch" else result:
             job = self.model.jobs[name]
-            if outcome == "skipped" and self.happens(Way.UNCOUNTED):
+            if outcome == "skipped" and self.race_occurs(
+                DocumentedRace.UNCOUNTED_DUPLICATE
+            ):
                 job.suppressed -= 1
-            if name in superseding and self.happens(Way.SECOND_TRY):
+            if name in superseding and self.race_occurs(
+                DocumentedRace.SUPERSEDE_AFTER_COMMIT
+            ):
                 self.deferred += [(old, partial(_supersede, job)) for old in before]
-        return answer
+        return result
 
-    def supersede_late_or_never(self, old):
-        """Undo or put off what a dispatch has done to the job, if it has superseded it."""
+    def defer_or_undo_supersede(self, old):
+        """If a dispatch superseded the job `old`, undo or defer that change where a
+        race allows it.
+        """
         job = self.model.jobs[old.name]
         is_marked = job.superseded_by not in (None, old.superseded_by)
         if not is_marked and (old.status, job.status) != ("pending", "cancelled"):
             return
         is_new = job.name not in self.old_jobs
-        if self.happens(Way.BOTH_SURVIVE if is_new else Way.STAYS_LOCKED):
+        if self.race_occurs(
+            DocumentedRace.BOTH_SURVIVE if is_new else DocumentedRace.STAYS_LOCKED
+        ):
             self.model.jobs[job.name] = old
-        elif is_marked and self.is_late():
+        elif is_marked and self.should_defer_write():
             newer = self.model.jobs[job.superseded_by]
             self.deferred.append((job.name, partial(_supersede, newer)))
             job.superseded_by = old.superseded_by
@@ -319,9 +389,11 @@ class Replay:
     def settle(self, real, outcomes):
         verdicts = []
         for outcome, verdict in zip(outcomes, real, strict=True):
-            if verdicts and self.happens(Way.BY_JOB):
+            if verdicts and self.race_occurs(DocumentedRace.PER_JOB_ACTION):
                 yield
-            if verdict == "busy" and self.explains(Way.WORKER_SKIPS):
+            if verdict == "busy" and self.record_observed_race(
+                DocumentedRace.WORKER_SKIPS_LOCKED
+            ):
                 verdicts.append(verdict)
             else:
                 verdicts += self.model.settle([outcome])
@@ -330,55 +402,61 @@ class Replay:
     def claim(self, real, limit=1, **arguments):
         runs = set()
         for early in range(min(limit, len(real) + 1)):
-            if self.happens(Way.CLAIM_IN_PARTS):
-                runs = self.poll(call("claim", **arguments, limit=early, started=real))
+            if self.race_occurs(DocumentedRace.CLAIM_IN_PARTS):
+                runs = self.claim_skipping_locked(
+                    call("claim", **arguments, limit=early, started=real)
+                )
                 yield
                 break
         rest = call("claim", **arguments, limit=limit - len(runs), started=real)
-        return runs | self.poll(rest)
+        return runs | self.claim_skipping_locked(rest)
 
-    def poll(self, call_):
-        """Make a claim, from which locked jobs are hidden in a queue that it doesn't take."""
-        unfinished = [job for job in self.jobs if job.status in UNFINISHED]
+    def claim_skipping_locked(self, call_):
+        """Make a claim that skips locked jobs, by moving them to another queue temporarily."""
+        unfinished = [job for job in self.jobs if job.status in UNFINISHED_STATUSES]
         locked = [
             (job, job.queue, job.expires_at)
             for job in unfinished
-            if self.happens(Way.WORKER_SKIPS)
+            if self.race_occurs(DocumentedRace.WORKER_SKIPS_LOCKED)
         ]
         for job, _, _ in locked:
             job.queue, job.expires_at = "locked", None
-        answer = self.model.apply(call_)
+        result = self.model.apply(call_)
         for job, queue, expires_at in locked:
             job.queue, job.expires_at = queue, expires_at
-        return answer
+        return result
 
-    def skipping_locked(self, call_, real):
-        """Make a prune, a renewal or a release, which leave locked jobs as they are."""
+    def apply_skipping_locked(self, call_, real):
+        """Make a prune, renew or release call, which leaves locked jobs unchanged."""
         before = deepcopy(self.model.jobs)
-        answer = self.model.apply(call_)
+        result = self.model.apply(call_)
         for name, job in before.items():
-            if job == self.model.jobs.get(name) or not self.happens(Way.WORKER_SKIPS):
+            if job == self.model.jobs.get(name) or not self.race_occurs(
+                DocumentedRace.WORKER_SKIPS_LOCKED
+            ):
                 continue
             jobs = self.model.jobs | {name: job}
-            self.model.jobs = {one: jobs[one] for one in before if one in jobs}
-            if call_.verb == "prune":
-                answer[job.status] -= 1
-            elif call_.verb == "renew":
-                answer["renewed"].remove(name)
-                answer.setdefault("busy", set()).add(name)
+            self.model.jobs = {
+                job_name: jobs[job_name] for job_name in before if job_name in jobs
+            }
+            if call_.operation == "prune":
+                result[job.status] -= 1
+            elif call_.operation == "renew":
+                result["renewed"].remove(name)
+                result.setdefault("busy", set()).add(name)
             else:
-                answer.remove(name)
-        if call_.verb == "release":
-            return answer
-        return {what: some for what, some in answer.items() if some}
+                result.remove(name)
+        if call_.operation == "release":
+            return result
+        return {category: names for category, names in result.items() if names}
 
 
-# What the calls for one job answer if its row is locked.
-_REFUSALS = {
-    "job_retry": (Way.BUSY, ("raises", "RetryRefused")),
-    "claim_job": (Way.WORKER_SKIPS, None),
-    "progress": (Way.WORKER_SKIPS, False),
-    "record_step": (Way.WORKER_SKIPS, "busy"),
+# Maps each single-job operation to (race, result) for the case that the job's row is locked.
+_RESULTS_WHEN_LOCKED = {
+    "job_retry": (DocumentedRace.BUSY, ("raises", "RetryRefused")),
+    "claim_job": (DocumentedRace.WORKER_SKIPS_LOCKED, None),
+    "progress": (DocumentedRace.WORKER_SKIPS_LOCKED, False),
+    "record_step": (DocumentedRace.WORKER_SKIPS_LOCKED, "busy"),
 }
 
 

@@ -1,7 +1,8 @@
-"""Make the calls of the reference model to the real queue, and read back what the model has.
+"""Run the reference model's calls against the real queue, and read the resulting state back.
 
-Each verb of reference.Model has a method here, with the same arguments and answers. A Driver may
-be shared by threads: each uses its own connection, and all see the driver's clock.
+For each operation of reference.Model, Driver has a method with the same arguments and
+results. Threads may share a Driver: each uses its own connection, and all of them see
+the driver's clock.
 """
 
 import json
@@ -35,10 +36,10 @@ from django_leasequeue.workflows import predecessors
 from tests.model import reference
 from tests.model.reference import Limit
 
-# The model's time 0.
-START = datetime(2040, 1, 1, tzinfo=UTC)
-WORKER = "worker"
-# The value of the setting LEASEQUEUE.
+# The datetime that corresponds to time 0 in the model.
+START_TIME = datetime(2040, 1, 1, tzinfo=UTC)
+WORKER_NAME = "worker"
+# The value of the LEASEQUEUE setting for these tests.
 SETTINGS = {
     "LEASE": reference.LEASE,
     "SAFETY_BUFFER": reference.SAFETY_BUFFER,
@@ -57,19 +58,24 @@ SETTINGS = {
     },
     "TASK_MODULES": [__name__],
 }
-# What db.DatabaseNow is in the SQL of each database.
-_NOW = re.compile(r"STATEMENT_TIMESTAMP\(\)|UTC_TIMESTAMP\(6\)|'now'")
-_LITERALS = {
+# Matches the SQL for the current time on each supported database.
+_NOW_SQL_RE = re.compile(r"STATEMENT_TIMESTAMP\(\)|UTC_TIMESTAMP\(6\)|'now'")
+_DATETIME_LITERALS = {
     "postgresql": "CAST('{}+00' AS timestamptz)",
     "mysql": "CAST('{}' AS DATETIME(6))",
     "sqlite": "'{}'",
 }
-# A claim that only moves waiting lines is repeated, as a worker repeats it.
+# A claim that only advances the waiting lines of limited jobs is repeated, as a worker
+# would do, up to this many times.
 _MAX_POLLS = 20
 
 
 def register_tasks():
-    """Register the model's tasks. Their short names would clash with those of other tests."""
+    """Register the model's tasks.
+
+    This isn't done on import because their short names would clash with tasks of other
+    tests.
+    """
 
     @task(name="plain")
     def plain(arg):
@@ -81,75 +87,86 @@ def register_tasks():
 
     @task(
         name="derived",
-        dedup=lambda arg: reference.DERIVED_ID.format(arg),
-        concurrency=reference.DERIVED_KEY.format("{arg}"),
+        dedup=lambda arg: reference.DERIVED_DEDUP_ID.format(arg),
+        concurrency=reference.DERIVED_CONCURRENCY_KEY.format("{arg}"),
     )
     def derived(arg):
         pass
 
 
-class Id(int):
-    """The id of a job in an answer, until Driver.named() replaces it with the job's name."""
+class JobId(int):
+    """A job id in a result, marked so that Driver.replace_ids() can swap it for the job's name."""
 
 
 class Driver:
-    """The real queue, emptied. Needs SETTINGS, and a test with `transaction=True`."""
+    """An adapter that gives the real queue the interface of the reference model.
+
+    Creating a Driver empties the queue's tables. It requires SETTINGS and a test with
+    `transaction=True`.
+    """
 
     def __init__(self):
         self.now = 0
-        # By name, the instance that the dispatch returned. It outlives the row.
+        # Maps each job name to the Job instance that dispatch returned, even after the
+        # row is deleted.
         self.jobs = {}
-        # By id. After a rollback, SQLite gives the id to another job.
+        # Maps job ids to names. After a rollback, SQLite reuses the id for another job.
         self.names = {}
-        # ClaimedJob by (id, claims), and the runs that have recorded a step.
-        self._runs, self._with_steps = {}, set()
+        # `_runs` maps (job id, claim count) to the ClaimedJob. `_runs_with_steps`
+        # contains the runs that have recorded a step.
+        self._runs, self._runs_with_steps = {}, set()
         with transaction.atomic(), connection.cursor() as cursor:
             for model in apps.get_app_config("leasequeue").get_models():
                 cursor.execute(f"DELETE FROM {model._meta.db_table}")
             Worker.objects.create(
-                name=WORKER,
+                name=WORKER_NAME,
                 host="host",
                 pid=1,
                 queues=["*"],
                 tasks=["plain", "fleeting", "derived"],
-                started_at=START,
-                last_seen_at=START + timedelta(days=3650),
+                started_at=START_TIME,
+                last_seen_at=START_TIME + timedelta(days=3650),
             )
 
     def apply(self, call):
-        """Make a call, and return the answer as Model.apply() does."""
-        return self.named(self.perform(call))
+        """Make a call, and return its result in the same format as Model.apply()."""
+        return self.replace_ids(self.perform(call))
 
     def perform(self, call):
-        """Make a call, and return an answer for named().
+        """Make a call, and return a result that still contains job ids instead of names.
 
-        Where two threads dispatch, call named() after both: one may get the other's new job.
+        If two threads dispatch, call replace_ids() only after both have finished,
+        because one thread's result may contain the job that the other one added.
         """
         try:
-            with self.stopped_clock():
-                return getattr(self, call.verb)(**call.arguments)
+            with self.frozen_clock():
+                return getattr(self, call.operation)(**call.arguments)
         except (LeaseQueueError, JobRunAborted, Snooze, ValueError) as error:
             return "raises", type(error).__name__
 
-    def named(self, answer):
-        """Return the answer with the names of jobs in place of their ids."""
-        if isinstance(answer, dict):
-            return {self.named(key): self.named(one) for key, one in answer.items()}
-        if isinstance(answer, list | tuple | set):
-            return type(answer)(map(self.named, answer))
-        return self.names[answer] if isinstance(answer, Id) else answer
+    def replace_ids(self, result):
+        """Return the result with each job id replaced by the job's name."""
+        if isinstance(result, dict):
+            return {
+                self.replace_ids(key): self.replace_ids(value)
+                for key, value in result.items()
+            }
+        if isinstance(result, list | tuple | set):
+            return type(result)(map(self.replace_ids, result))
+        return self.names[result] if isinstance(result, JobId) else result
 
     @contextmanager
-    def stopped_clock(self):
-        """Have this thread's statements read `self.now` as the database's time.
+    def frozen_clock(self):
+        """Make this thread's SQL statements use `self.now` as the database's current time.
 
-        Unlike testing.moving_clock(), no real time passes, so stored times equal the model's.
+        Unlike with testing.moving_clock(), no real time passes, so stored times equal
+        the model's.
         """
 
         def replace_now(execute, sql, params, many, context):
-            text = f"{_datetime(self.now):%Y-%m-%d %H:%M:%S}"
-            literal = _LITERALS[connection.vendor].format(text)
-            return execute(_NOW.sub(literal, str(sql)), params, many, context)
+            text = f"{_to_datetime(self.now):%Y-%m-%d %H:%M:%S}"
+            literal = _DATETIME_LITERALS[connection.vendor].format(text)
+            return execute(_NOW_SQL_RE.sub(literal, str(sql)), params, many, context)
 
         with connection.execute_wrapper(replace_now):
             yield
@@ -159,46 +176,61 @@ class Driver:
 
     def atomic(self, calls, commit=True):
         with transaction.atomic():
-            # At once, since a later dispatch may get an id that a savepoint has rolled back.
-            answers = [self._name_known(self.perform(one)) for one in calls]
+            # Replace the ids immediately, because a later dispatch may reuse an id that
+            # a savepoint rolled back.
+            results = [self._replace_ids_if_known(self.perform(call)) for call in calls]
             transaction.set_rollback(not commit)
-        return answers
+        return results
 
-    def _name_known(self, answer):
+    def _replace_ids_if_known(self, result):
         try:
-            return self.named(answer)
-        except KeyError:  # another thread has yet to return from its dispatch
-            return answer
+            return self.replace_ids(result)
+        except KeyError:  # Another thread's dispatch has not returned yet.
+            return result
 
     # --- Dispatching
 
     def dispatch(self, **spec):
-        done = Job.objects.dispatch(**self._spec({}, **spec)._asdict())
-        return self._remember([spec], [done])[0]
+        result = Job.objects.dispatch(**self._build_spec({}, **spec)._asdict())
+        return self._record_dispatches([spec], [result])[0]
 
     def dispatch_many(self, specs):
-        made = {}
+        job_specs = {}
         for spec in specs:
-            made[spec["name"]] = self._spec(made, **spec)
-        return self._remember(specs, Job.objects.dispatch_many(made.values()))
+            job_specs[spec["name"]] = self._build_spec(job_specs, **spec)
+        return self._record_dispatches(
+            specs, Job.objects.dispatch_many(job_specs.values())
+        )
 
     def chain(self, stages):
-        made = [[self._spec({}, **spec) for spec in stage] for stage in stages]
-        done = Job.objects.dispatch_many(chain(*made))
-        return self._remember([spec for stage in stages for spec in stage], done)
+        job_specs = [
+            [self._build_spec({}, **spec) for spec in stage] for stage in stages
+        ]
+        result = Job.objects.dispatch_many(chain(*job_specs))
+        return self._record_dispatches(
+            [spec for stage in stages for spec in stage], result
+        )
 
-    def _spec(self, earlier, name, task="plain", arg=0, supersedes=False, **options):
-        def followed(one):
-            return Group(one) if isinstance(one, str) else (self.jobs | earlier)[one]
+    def _build_spec(
+        self, earlier, name, task="plain", arg=0, supersedes=False, **options
+    ):
+        def resolve_predecessor(predecessor):
+            return (
+                Group(predecessor)
+                if isinstance(predecessor, str)
+                else (self.jobs | earlier)[predecessor]
+            )
 
         if "run_at" in options:
-            options["run_at"] = _datetime(options["run_at"])
+            options["run_at"] = _to_datetime(options["run_at"])
         if "expires_at" in options:
-            options["expires"] = _datetime(options.pop("expires_at"))
+            options["expires"] = _to_datetime(options.pop("expires_at"))
         if "dedup" in options:
             options["dedup"] = Dedup(**options["dedup"])
         if "after" in options:
-            options["after"] = [followed(one) for one in options["after"]]
+            options["after"] = [
+                resolve_predecessor(predecessor) for predecessor in options["after"]
+            ]
         if "concurrency" in options or supersedes:
             options["concurrency"] = [
                 Concurrency(key, limit=limit, supersedes=supersedes and not index)
@@ -210,42 +242,42 @@ class Driver:
             ]
         return JobSpec(task, [arg], **options)
 
-    def _remember(self, specs, dispatches):
+    def _record_dispatches(self, specs, dispatches):
         for spec, (job, outcome) in zip(specs, dispatches, strict=True):
             if outcome == "added":
                 self.jobs[spec["name"]], self.names[job.pk] = job, spec["name"]
-        return [(Id(job.pk), outcome.value) for job, outcome in dispatches]
+        return [(JobId(job.pk), outcome.value) for job, outcome in dispatches]
 
     # --- Managing jobs
 
     def _ids(self, names):
         return [pk for pk, name in list(self.names.items()) if name in names]
 
-    def _chosen(self, names):
+    def _queryset(self, names):
         return Job.objects.filter(pk__in=self._ids(names))
 
     def cancel(self, jobs):
-        return _sorted_ids(self._chosen(jobs).cancel())
+        return _result_to_dict(self._queryset(jobs).cancel())
 
     def retry(self, jobs):
-        return _sorted_ids(self._chosen(jobs).retry())
+        return _result_to_dict(self._queryset(jobs).retry())
 
     def run_now(self, jobs):
-        return _sorted_ids(self._chosen(jobs).run_now())
+        return _result_to_dict(self._queryset(jobs).run_now())
 
     def change(self, jobs, **values):
         if "arg" in values:
             values["args"] = [values.pop("arg")]
         if "run_at" in values:
-            values["run_at"] = _datetime(values["run_at"])
-        return _sorted_ids(self._chosen(jobs).change(**values))
+            values["run_at"] = _to_datetime(values["run_at"])
+        return _result_to_dict(self._queryset(jobs).change(**values))
 
     def force_release(self, jobs, claims=None):
         by_id = claims and {pk: claims[self.names[pk]] for pk in self._ids(claims)}
-        return _sorted_ids(self._chosen(jobs).force_release(by_id))
+        return _result_to_dict(self._queryset(jobs).force_release(by_id))
 
     def remove(self, jobs):
-        return _sorted_ids(self._chosen(jobs).remove())
+        return _result_to_dict(self._queryset(jobs).remove())
 
     def prune(self, **options):
         removed = dict(Job.objects.prune(**options))
@@ -258,7 +290,7 @@ class Driver:
     def resume(self, queue):
         return Queue.objects.resume(queue)
 
-    # --- Methods of one Job, and questions
+    # --- Job instance methods and status queries
 
     def job_cancel(self, job):
         return self.jobs[job].cancel()
@@ -270,12 +302,13 @@ class Driver:
         return self.jobs[job].wait(timeout=0)
 
     def wait(self, jobs):
-        counts = self._chosen(jobs).wait(timeout=0)
+        counts = self._queryset(jobs).wait(timeout=0)
         return {status.value: count for status, count in counts.items() if count}
 
     def why(self, job):
         causes = self.jobs[job].why()
-        # A job that is still marked as blocked, though a slot is free, waits for its turn.
+        # A job that is still marked as blocked although a slot is free is only waiting
+        # for its turn.
         return {
             "in_line"
             if cause.kind == "blocked" and len(cause.data["jobs"]) < cause.data["limit"]
@@ -289,55 +322,65 @@ class Driver:
         selection, jobs = QueueSelection(tuple(queues)), []
         Job.objects.call_forgotten()
         for _ in range(_MAX_POLLS):
-            done = Job.objects.claim(
-                selection, limit - len(jobs), UUID(int=token), WORKER, alone=alone
+            result = Job.objects.claim(
+                selection, limit - len(jobs), UUID(int=token), WORKER_NAME, alone=alone
             )
-            jobs += done.jobs
-            if len(jobs) == limit or done.due_in is None or done.due_in > 0:
-                return set(map(self._run, jobs))
+            jobs += result.jobs
+            if len(jobs) == limit or result.due_in is None or result.due_in > 0:
+                return set(map(self._record_run, jobs))
         raise AssertionError("Each claim reports that more is due, and gets nothing.")
 
     def claim_job(self, token, job):
         for pk in self._ids([job]):
-            claimed = Job.objects.claim_job(pk, UUID(int=token), WORKER)
-            return claimed and self._run(claimed)
+            claimed = Job.objects.claim_job(pk, UUID(int=token), WORKER_NAME)
+            return claimed and self._record_run(claimed)
         return None
 
-    def _run(self, claimed):
+    def _record_run(self, claimed):
         self._runs[claimed.fence] = claimed
-        return Id(claimed.id), claimed.claims
+        return JobId(claimed.id), claimed.claims
 
-    def _claimed(self, run):
+    def _get_claimed_job(self, run):
         return self._runs[self.jobs[run[0]].pk, run[1]]
 
     def renew(self, token):
-        return _sorted_ids(Job.objects.renew(UUID(int=token)))
+        return _result_to_dict(Job.objects.renew(UUID(int=token)))
 
     def cancel_requested(self, token):
-        found = Job.objects.cancel_requested([UUID(int=token)])
-        return {Id(pk) for ids in found.values() for pk in ids}
+        ids_by_token = Job.objects.cancel_requested([UUID(int=token)])
+        return {JobId(pk) for ids in ids_by_token.values() for pk in ids}
 
     def progress(self, run, value):
-        return Job.objects.progress(self._claimed(run), json.dumps(value))
+        return Job.objects.progress(self._get_claimed_job(run), json.dumps(value))
 
     def record_step(self, run, step):
-        claimed, first = self._claimed(run), run not in self._with_steps
+        claimed, first = self._get_claimed_job(run), run not in self._runs_with_steps
         claimed.has_steps = True
         if not Job.objects.record_step(claimed, step, "null", 0.0, first=first):
             return "busy"
-        self._with_steps.add(run)
+        self._runs_with_steps.add(run)
         return None
 
     def predecessors(self, run):
-        found = predecessors.predecessors(QuerySet(Job), self._claimed(run).id)
-        return [(one.id and Id(one.id), one.status, one.result) for one in found]
+        rows = predecessors.predecessors(QuerySet(Job), self._get_claimed_job(run).id)
+        return [
+            (
+                predecessor.id and JobId(predecessor.id),
+                predecessor.status,
+                predecessor.result,
+            )
+            for predecessor in rows
+        ]
 
     def settle(self, outcomes):
-        finished = [(self._claimed(run), self._outcome(*how)) for run, *how in outcomes]
-        return [done.verdict.value for done in Job.objects.settle(finished)]
+        finished = [
+            (self._get_claimed_job(run), self._build_outcome(*how))
+            for run, *how in outcomes
+        ]
+        return [result.verdict.value for result in Job.objects.settle(finished)]
 
-    def _outcome(self, name, value):
-        at = _datetime(self.now).isoformat()
+    def _build_outcome(self, name, value):
+        at = _to_datetime(self.now).isoformat()
         error = {"exception_class": "builtins.OSError", "message": "", "at": at}
         match name:
             case "Succeeded" if value is None:
@@ -363,91 +406,94 @@ class Driver:
             alone=how == "died alone",
             why="worker_stops" if how == "stopped" else None,
         )
-        return set(map(Id, released))
+        return set(map(JobId, released))
 
     def check_followers(self):
         Job.objects.start_after_groups()
 
-    # --- Rows
+    # --- Reading rows
 
     def rows(self):
-        """Return the real jobs by name, to compare with rows_of() a model."""
+        """Return the real jobs' state by job name, in the same format as get_model_rows()."""
         steps = defaultdict(set)
         for pk, number, name in Step.objects.values_list("job_id", "round", "name"):
             steps[pk, number].add(name)
         return {
-            self.names[job.pk]: _comparable(self._read(job, steps[job.pk, job.round]))
+            self.names[job.pk]: _normalize_row(
+                self._job_to_row(job, steps[job.pk, job.round])
+            )
             for job in Job.objects.order_by("pk")
         }
 
-    def _read(self, job, steps):
+    def _job_to_row(self, job, steps):
         superseded_by = job.superseded_by
         if job.status == "running":
             assert json.loads(self._runs[job.pk, job.claims].args) == job.args
         return {
             **{name: getattr(job, name) for name in _COLUMNS},
-            **{name: _seconds(getattr(job, name)) for name in _TIMES},
+            **{name: _to_seconds(getattr(job, name)) for name in _TIME_COLUMNS},
             "arg": job.args[0],
             "next_arg": job.next_args and job.next_args[0],
             "errors": len(job.errors),
             "steps": steps,
-            "limits": [Limit(*one) for one in limits_of(job)],
+            "limits": [Limit(*limit) for limit in limits_of(job)],
             "dedup_ttl": job.dedup_ttl and job.dedup_ttl.total_seconds(),
             "awaits_jobs": job.blocked == Blocked.AWAITS_JOBS,
             "token": job.processing_token and job.processing_token.int,
-            "lease_ends": _seconds(job.processing_until),
+            "lease_ends": _to_seconds(job.processing_until),
             "cancel_requested": job.cancel_requested_at is not None,
             "superseded_by": self.names.get(superseded_by, superseded_by),
         }
 
 
-# Attributes that a real job and a job of the model both have.
+# Attributes that have the same name and value on a real job and on a reference.Job.
 _COLUMNS = [
     *("task", "queue", "priority", "max_attempts", "group", "meta", "timeout"),
     *("status", "round", "attempts", "claims", "result", "progress", "after_group"),
     *("dedup_id", "released_dedup_id", "dedup_hold", "suppressed", "rerun"),
     *("concurrency_key", "recoveries", "lost_alone", "suspect"),
 ]
-_TIMES = ["run_at", "expires_at", "finished_at", "dedup_until"]
-_CONVERTED = [
+_TIME_COLUMNS = ["run_at", "expires_at", "finished_at", "dedup_until"]
+_CONVERTED_FIELDS = [
     *("arg", "next_arg", "errors", "steps", "limits", "dedup_ttl", "awaits_jobs"),
     *("token", "lease_ends", "cancel_requested", "superseded_by"),
 ]
 
 
-def rows_of(model):
-    """Return the model's jobs by name, to compare with Driver.rows()."""
-    names = [*_COLUMNS, *_TIMES, *_CONVERTED]
+def get_model_rows(model):
+    """Return the state of the model's jobs by job name, in the same format as Driver.rows()."""
+    names = [*_COLUMNS, *_TIME_COLUMNS, *_CONVERTED_FIELDS]
     return {
-        job.name: _comparable({name: copy(getattr(job, name)) for name in names})
+        job.name: _normalize_row({name: copy(getattr(job, name)) for name in names})
         for job in model.jobs.values()
     }
 
 
-def _comparable(row):
-    """Return the row without the details that the docs leave open."""
+def _normalize_row(row):
+    """Return the row without the details that the docs leave unspecified."""
     row["errors"] = min(row["errors"], reference.MAX_ERRORS)
     row["limits"] = set(row["limits"])
-    if row["status"] not in reference.UNFINISHED:
-        # Whether a loss is counted if it ends the job. A retry resets the counts anyway.
+    if row["status"] not in reference.UNFINISHED_STATUSES:
+        # The docs don't specify whether a lost worker is counted if the loss finishes
+        # the job. A retry resets these fields anyway.
         del row["recoveries"], row["lost_alone"], row["suspect"]
     return row
 
 
-def _sorted_ids(result):
-    """Return the fields of a result such as CancelResult that have any jobs."""
+def _result_to_dict(result):
+    """Convert a result such as CancelResult to a dict of its non-empty fields."""
     return {
-        what: {Id(pk): holder and Id(holder) for pk, holder in ids.items()}
+        field: {JobId(pk): holder and JobId(holder) for pk, holder in ids.items()}
         if isinstance(ids, dict)
-        else set(map(Id, ids))
-        for what, ids in result._asdict().items()
+        else set(map(JobId, ids))
+        for field, ids in result._asdict().items()
         if ids
     }
 
 
-def _datetime(seconds):
-    return START + timedelta(seconds=seconds)
+def _to_datetime(seconds):
+    return START_TIME + timedelta(seconds=seconds)
 
 
-def _seconds(moment):
-    return None if moment is None else (moment - START).total_seconds()
+def _to_seconds(moment):
+    return None if moment is None else (moment - START_TIME).total_seconds()

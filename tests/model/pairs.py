@@ -1,8 +1,8 @@
-"""Make two calls from two connections, stopping one at each statement, and judge the ending.
+"""Run two calls on two connections, pausing one at each statement, and check the end state.
 
-An ending is both answers, all rows, and the jobs that a claim then starts. It must be that of
-one of the two orders in the reference model, or differ from it only in the ways that
-documented_races.py lists.
+The end state consists of both results, all rows, and the jobs that a subsequent claim
+starts. It must match the reference model running the two calls in either order, or
+differ from that only by the races listed in documented_races.py.
 """
 
 from contextlib import contextmanager
@@ -18,24 +18,36 @@ from django.db import OperationalError, connection, transaction
 from django_leasequeue import db
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
-from tests.model.comparison import TICK, Comparison, agrees, differences
-from tests.model.documented_races import DEADLOCK, endings, possible_ways
-from tests.model.driver import WORKER, Driver, rows_of
-from tests.model.random_calls import CALLERS, FEATURES, WORKERS, RandomCalls
+from tests.model.comparison import (
+    SECONDS_PER_STEP,
+    Comparison,
+    describe_differences,
+    results_agree,
+)
+from tests.model.documented_races import DEADLOCK, allowed_end_states, possible_races
+from tests.model.driver import WORKER_NAME, Driver, get_model_rows
+from tests.model.random_calls import (
+    CALLER_WEIGHTS,
+    FEATURES,
+    WORKER_WEIGHTS,
+    RandomCalls,
+)
 from tests.model.reference import Call, Model, call
 from tests.support.interleavings import Actor, own_clocks, run_in_turns
 
-# Seconds for which a dispatch polls for a locked row before it gives up on a count or a mark.
-SHORT_WAIT = 0.25
-# A poll that starts nothing may still have recovered a job, or moved a waiting line.
+# Seconds that a dispatch polls a locked row before it gives up counting a duplicate or
+# marking a job as superseded.
+LOCK_POLL_SECONDS = 0.25
+# A poll that starts no job may still have recovered a job or advanced a waiting line,
+# so polling continues up to this many times.
 MAX_EMPTY_POLLS = 4
-CHECK = call("check_followers")
+CHECK_FOLLOWERS = call("check_followers")
 
 
-class Scene(NamedTuple):
-    """The calls that lead to a state, and two calls to make in that state at once.
+class Scenario(NamedTuple):
+    """Setup calls that create a state, and two calls to run concurrently in that state.
 
-    Followers are checked after each call of `setup`, unless it is the last one and a settle.
+    Followers are checked after each setup call, except after a final settle call.
     """
 
     setup: list[Call]
@@ -43,8 +55,8 @@ class Scene(NamedTuple):
     second: Call
 
 
-class Disagreement(AssertionError):
-    """Two calls ended in a way that is not allowed."""
+class ModelMismatch(AssertionError):
+    """Two concurrent calls produced an end state that the specification doesn't allow."""
 
 
 @contextmanager
@@ -59,142 +71,167 @@ def two_actors():
 
 
 def _is_hidden_from_others(sql):
-    """On SQLite, every stop under the write lock is the same to a rival as that at the commit."""
+    """Return whether pausing before this statement can be skipped.
+
+    While a connection holds SQLite's write lock, the other connection can't distinguish
+    any pause from a pause at the commit.
+    """
     return connection.vendor == "sqlite" and not connection.autocommit
 
 
 class _RacingDriver(Driver):
     def claim(self, token, queues, limit=1, alone=False):
-        """Claim as Driver does, but give up on jobs that are due and stay locked."""
+        """Claim like Driver.claim(), but give up on due jobs that stay locked instead
+        of failing.
+        """
         selection, jobs = QueueSelection(tuple(queues)), []
         Job.objects.call_forgotten()
         empty_polls = 0
         while len(jobs) < limit and empty_polls < MAX_EMPTY_POLLS:
-            done = Job.objects.claim(
-                selection, limit - len(jobs), UUID(int=token), WORKER, alone=alone
+            result = Job.objects.claim(
+                selection, limit - len(jobs), UUID(int=token), WORKER_NAME, alone=alone
             )
-            jobs += done.jobs
-            empty_polls = 0 if done.jobs else empty_polls + 1
-            if done.due_in is None or done.due_in > 0:
+            jobs += result.jobs
+            empty_polls = 0 if result.jobs else empty_polls + 1
+            if result.due_in is None or result.due_in > 0:
                 break
-        return set(map(self._run, jobs))
+        return set(map(self._record_run, jobs))
 
 
-class Race:
-    """The runs of one scene."""
+class ScenarioRunner:
+    """Runs one scenario repeatedly, with different interleavings of its two calls."""
 
-    def __init__(self, actors, scene):
-        self.actors, self.scene = actors, scene
-        # The endings that were found to be allowed.
-        self._allowed = []
+    def __init__(self, actors, scenario):
+        self.actors, self.scenario = actors, scenario
+        # Caches the end states that have already been verified.
+        self._verified_end_states = []
         comparison = Comparison()
         comparison.driver = _RacingDriver()
-        _set_up(comparison, scene.setup)
-        if found := differences(comparison.driver.rows(), rows_of(comparison.model)):
-            raise AssertionError("\n".join([f"After {scene.setup}:", *found]))
+        _set_up(comparison, scenario.setup)
+        if mismatches := describe_differences(
+            comparison.driver.rows(), get_model_rows(comparison.model)
+        ):
+            raise AssertionError("\n".join([f"After {scenario.setup}:", *mismatches]))
         self.model, self._driver = comparison.model, comparison.driver
         self._tables = _read_tables()
 
     @property
     def calls(self):
-        return [self.scene.first, self.scene.second]
+        return [self.scenario.first, self.scenario.second]
 
     def swap(self):
-        """Let the two calls change places."""
-        setup, first, second = self.scene
-        self.scene, self._allowed = Scene(setup, second, first), []
+        """Swap the scenario's first and second call."""
+        setup, first, second = self.scenario
+        self.scenario, self._verified_end_states = Scenario(setup, second, first), []
 
-    def stop_at_each_statement(self):
-        """Stop the first call at each statement and commit in turn while the second runs.
+    def pause_at_each_statement(self):
+        """Pause the first call at each of its statements and commits in turn while the second runs.
 
-        Return the number of stops.
+        Return the number of pause points.
         """
         for stop in count(1):
             schedule = self.run([stop])
             if self.actors[1].now:
-                # The second call has polled. Again, with a stop that outlasts its polling.
-                self.run([stop], patience=2 * SHORT_WAIT)
+                # The second call polled for a lock. Run again with a pause that
+                # outlasts its polling.
+                self.run([stop], patience=2 * LOCK_POLL_SECONDS)
             if all(step.actor == "second" for step in schedule[stop:]):
                 return stop
 
     def run(self, turns, patience=0.0):
-        """Run the scene once, with turns as for run_in_turns(); return the schedule."""
+        """Run the scenario once and return the executed steps. See run_in_turns() for `turns`."""
         _restore_tables(self._tables)
         driver = deepcopy(self._driver)
-        calls = [partial(_perform, driver, one) for one in self.calls]
+        calls = [partial(_perform, driver, call_) for call_ in self.calls]
         outcomes, schedule = run_in_turns(self.actors, calls, turns, patience)
-        story = partial(self._story, turns, patience, schedule)
+        format_failure = partial(self._format_failure, turns, patience, schedule)
         for outcome in outcomes:
             if isinstance(outcome, BaseException):
-                raise Disagreement(story(f"A call raises {outcome!r}.")) from outcome
-        driver.apply(CHECK)
+                raise ModelMismatch(
+                    format_failure(f"A call raises {outcome!r}.")
+                ) from outcome
+        driver.apply(CHECK_FOLLOWERS)
         names = [step.actor for step in schedule]
         may_meet_lock = any(step.may_meet_lock for step in schedule)
-        waited_long = any(actor.now > SHORT_WAIT for actor in self.actors)
-        possible = possible_ways(names != sorted(names), may_meet_lock, waited_long)
-        answers, rows = driver.named(outcomes), driver.rows()
-        claim = _claim_of_all(rows)
-        ending = answers, rows, claim and driver.apply(claim), possible
-        if ending not in self._allowed:
-            if problem := self._judge(*ending):
-                raise Disagreement(story(problem))
-            self._allowed.append(ending)
+        waited_long = any(actor.now > LOCK_POLL_SECONDS for actor in self.actors)
+        possible = possible_races(names != sorted(names), may_meet_lock, waited_long)
+        results, rows = driver.replace_ids(outcomes), driver.rows()
+        claim = _build_claim_for_all_jobs(rows)
+        end_state = results, rows, claim and driver.apply(claim), possible
+        if end_state not in self._verified_end_states:
+            if problem := self._check_end_state(*end_state):
+                raise ModelMismatch(format_failure(problem))
+            self._verified_end_states.append(end_state)
         return schedule
 
-    def _judge(self, answers, rows, started, possible):
-        """Return None if the ending is allowed, or else how it differs from the nearest ones."""
+    def _check_end_state(self, results, rows, started, possible):
+        """Return None if the end state is allowed, otherwise how it differs from the
+        closest ones.
+        """
         problems = []
-        for expected, model, ways in endings(self.model, self.calls, answers, possible):
-            found = differences(rows, rows_of(model))
-            for one, real, its in zip(self.calls, answers, expected, strict=True):
-                if not _agrees(one, real, its, model):
-                    found.append(f"{one.verb} answers {real}, and the model {its}.")
-            if not found and (claim := _claim_of_all(rows)):
-                its = model.claim(**claim.arguments, started=started)
-                if started != its:
-                    found.append(
-                        f"The next claim starts {started}, in the model {its}."
+        for expected, model, races in allowed_end_states(
+            self.model, self.calls, results, possible
+        ):
+            mismatches = describe_differences(rows, get_model_rows(model))
+            for call_, real, model_result in zip(
+                self.calls, results, expected, strict=True
+            ):
+                if not _results_or_deadlocks_agree(call_, real, model_result, model):
+                    mismatches.append(
+                        f"{call_.operation} answers {real}, and the model {model_result}."
                     )
-            if not found:
+            if not mismatches and (claim := _build_claim_for_all_jobs(rows)):
+                model_result = model.claim(**claim.arguments, started=started)
+                if started != model_result:
+                    mismatches.append(
+                        f"The next claim starts {started}, in the model {model_result}."
+                    )
+            if not mismatches:
                 return None
-            problems.append((found, sorted(way.name for way in ways)))
+            problems.append((mismatches, sorted(race.name for race in races)))
         nearest = min(problems, key=lambda problem: len(problem[0]))
-        lines = [f"The answers are {answers}."]
-        plain = [found for found, ways in problems if not ways]
-        for title, found in zip(["In this order", "Reversed"], plain, strict=False):
-            lines += [f"{title}:", *(f"  {line}" for line in found)]
+        lines = [f"The answers are {results}."]
+        sequential_mismatches = [
+            mismatches for mismatches, races in problems if not races
+        ]
+        for title, mismatches in zip(
+            ["In this order", "Reversed"], sequential_mismatches, strict=False
+        ):
+            lines += [f"{title}:", *(f"  {line}" for line in mismatches)]
         if nearest[1]:
             lines += [f"With {nearest[1]}:", *(f"  {line}" for line in nearest[0])]
         return "\n".join(lines)
 
-    def _story(self, turns, patience, schedule, problem):
-        steps = [f"  {name}: {_shortened(what)}" for name, what, _ in schedule]
-        run = f"{self.scene}, {turns=}, {patience=}"
+    def _format_failure(self, turns, patience, schedule, problem):
+        steps = [f"  {name}: {_abbreviate_sql(what)}" for name, what, _ in schedule]
+        run = f"{self.scenario}, {turns=}, {patience=}"
         return "\n".join([run, problem, "The statements:", *steps])
 
 
 def _set_up(queue, calls):
-    """Make the calls to a Model or a Comparison, as Comparison.step() does."""
-    for number, one in enumerate(calls, 1):
-        queue.apply(one)
-        if number < len(calls) or one.verb != "settle":
-            queue.apply(CHECK)
-        queue.apply(call("sleep", seconds=TICK))
+    """Apply the setup calls to a Model or a Comparison, in the same way as Comparison.step()."""
+    for number, call_ in enumerate(calls, 1):
+        queue.apply(call_)
+        if number < len(calls) or call_.operation != "settle":
+            queue.apply(CHECK_FOLLOWERS)
+        queue.apply(call("sleep", seconds=SECONDS_PER_STEP))
 
 
-def _after(calls):
+def _build_model(calls):
     model = Model(connection.vendor)
     _set_up(model, calls)
     return model
 
 
 def _read_tables():
-    """Return the rows of the queue's tables: restoring them is faster than repeating the setup."""
+    """Return the rows of the queue's tables. Restoring them is faster than repeating the setup."""
     tables = []
     with connection.cursor() as cursor:
         for model in apps.get_app_config("leasequeue").get_models():
             fields = model._meta.concrete_fields
-            columns = ", ".join(connection.ops.quote_name(one.column) for one in fields)
+            columns = ", ".join(
+                connection.ops.quote_name(field.column) for field in fields
+            )
             cursor.execute(f"SELECT {columns} FROM {model._meta.db_table}")
             tables.append((model._meta.db_table, columns, cursor.fetchall()))
     return tables
@@ -211,8 +248,11 @@ def _restore_tables(tables):
                 )
 
 
-def _claim_of_all(rows):
-    """Return a claim that shows a slot that was lost or given twice; None without limited jobs."""
+def _build_claim_for_all_jobs(rows):
+    """Return a call that claims every job, to reveal a leaked or doubly assigned slot.
+
+    Return None if no pending job has a limit.
+    """
     limited = [row for row in rows.values() if row["limits"]]
     if not any(row["status"] == "pending" for row in limited):
         return None
@@ -224,28 +264,31 @@ def _perform(driver, call_):
     try:
         return driver.perform(call_)
     except OperationalError as error:
-        if call_.verb == "atomic" and db.is_transient(error, connection):
+        if call_.operation == "atomic" and db.is_transient(error, connection):
             return DEADLOCK
         raise
 
 
-def _agrees(call_, real, expected, model):
+def _results_or_deadlocks_agree(call_, real, expected, model):
     if DEADLOCK in (real, expected):
         return real == expected
-    return agrees(call_, real, expected, model)
+    return results_agree(call_, real, expected, model)
 
 
-def _shortened(statement):
-    words = " ".join(statement.split())
+def _abbreviate_sql(statement):
+    sql = " ".join(statement.split())
     for noise in ('"', "`", "leasequeue_job.", "leasequeue_"):
-        words = words.replace(noise, "")
-    return words if len(words) < 200 else f"{words[:90]} ... {words[-100:]}"
+        sql = sql.replace(noise, "")
+    return sql if len(sql) < 200 else f"{sql[:90]} ... {sql[-100:]}"
 
 
-# --- Random scenes
+# --- Random scenarios
 
-# One row's why() is many reads, and promises nothing about a row that changes meanwhile.
-_RACING_VERBS = CALLERS | WORKERS | {"sleep": 0, "why": 0, "prune": 3, "remove": 3}
+# why() is excluded because it runs several queries, and guarantees nothing about a row
+# that changes in between.
+_CONCURRENT_OPERATION_WEIGHTS = (
+    CALLER_WEIGHTS | WORKER_WEIGHTS | {"sleep": 0, "why": 0, "prune": 3, "remove": 3}
+)
 
 
 class _SeededCalls(RandomCalls):
@@ -258,48 +301,54 @@ class _SeededCalls(RandomCalls):
         return self._draw.randrange(out_of) < times
 
 
-def random_scene(random):
-    """Return a scene whose two calls give different endings in their two orders."""
+def random_scenario(random):
+    """Return a random scenario in which the order of the two calls affects the end state."""
     while True:
         calls = _SeededCalls(random.sample(list(FEATURES), random.randint(1, 4)))
         setup = []
         for _ in range(random.randint(1, 8)):
-            model = _after(setup)
+            model = _build_model(setup)
             model.check_followers()
-            if not _leaves_a_choice(model, one := calls.next(random, model)):
-                setup.append(one)
-        model = _after(setup)
+            if not _is_ambiguous_claim(model, call_ := calls.draw_call(random, model)):
+                setup.append(call_)
+        model = _build_model(setup)
         for _ in range(20):
-            # Neither call may name a job that the other adds.
-            known = list(calls._added)
+            # Neither call may refer to a job that the other one adds.
+            existing_names = list(calls._added_names)
             pair = []
             for _ in range(2):
-                pair.append(calls.next(random, model, _RACING_VERBS))
-                calls._added = list(known)
+                pair.append(
+                    calls.draw_call(random, model, _CONCURRENT_OPERATION_WEIGHTS)
+                )
+                calls._added_names = list(existing_names)
             if random.random() < 0.2:
-                pair[1] = CHECK
-            if _is_race(model, pair):
-                return Scene(setup, *pair)
+                pair[1] = CHECK_FOLLOWERS
+            if _is_order_dependent(model, pair):
+                return Scenario(setup, *pair)
 
 
-def _leaves_a_choice(model, call_):
-    """Whether the real queue may start other jobs than the model, which later calls would name."""
-    if call_.verb != "claim":
+def _is_ambiguous_claim(model, call_):
+    """Return whether the call is a claim for which the real queue may pick different jobs.
+
+    Such a claim can't be used for setup, because later calls refer to the jobs that it
+    started.
+    """
+    if call_.operation != "claim":
         return False
-    fewest = deepcopy(model).claim(**call_.arguments, started=set())
-    return fewest != deepcopy(model).apply(call_)
+    required_runs = deepcopy(model).claim(**call_.arguments, started=set())
+    return required_runs != deepcopy(model).apply(call_)
 
 
-def _is_race(model, pair):
-    if any(f"call('{verb}'" in repr(pair) for verb in ("sleep", "why")):
+def _is_order_dependent(model, pair):
+    if any(f"call('{operation}'" in repr(pair) for operation in ("sleep", "why")):
         return False
-    found = []
+    end_states = []
     for order in ([0, 1], [1, 0]):
         copy = deepcopy(model)
         try:
-            answers = {number: copy.apply(pair[number]) for number in order}
-        except KeyError:  # both end the same run
+            results = {number: copy.apply(pair[number]) for number in order}
+        except KeyError:  # Both calls end the same run.
             return False
         copy.check_followers()
-        found.append((answers, rows_of(copy)))
-    return found[0] != found[1]
+        end_states.append((results, get_model_rows(copy)))
+    return end_states[0] != end_states[1]

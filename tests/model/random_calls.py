@@ -1,7 +1,7 @@
-"""Draw random calls that suit the state of the model.
+"""Generate random calls that are valid in the model's current state.
 
-There are few ids, keys and groups, so that jobs collide. Each example uses only some of the
-features, but those often, so that they meet each other.
+Only a few dedup ids, keys and groups are used, so that jobs collide. Each example
+enables only some of the features but uses those often, so that they interact.
 """
 
 from copy import deepcopy
@@ -9,40 +9,42 @@ from itertools import count
 
 from hypothesis import strategies as st
 
-from tests.model.reference import UNFINISHED, call
+from tests.model.reference import UNFINISHED_STATUSES, call
 
-# Each with the percentage of examples that use it.
+# Maps each feature to the percentage of examples that enable it.
 FEATURES = {
     "dedup": 60, "after": 45, "groups": 35, "concurrency": 35, "supersedes": 25, "rate": 25,
     "delay": 30, "expires": 30, "queues": 30, "tasks": 30, "details": 25,
 }  # fmt: skip
-# No duration is whole minutes, so it never ends exactly at a call: see comparison.TICK.
+# No duration is a whole number of minutes, so none ends exactly at the time of a call.
+# See comparison.SECONDS_PER_STEP.
 DURATIONS = [150, 930, 3630]
 QUEUES = ["default", "other", "capped", "metered"]
-# Verbs with their weights.
-CALLERS = {
+# The relative probability of drawing each operation.
+CALLER_WEIGHTS = {
     "dispatch": 12, "dispatch_many": 3, "chain": 2, "atomic": 12, "sleep": 4,
     "cancel": 4, "retry": 6, "change": 4, "force_release": 2, "run_now": 1, "remove": 2,
     "prune": 2, "pause": 1, "resume": 10, "wait": 1, "why": 1,
     "job_cancel": 1, "job_retry": 1, "job_wait": 1,
 }  # fmt: skip
-WORKERS = {
+WORKER_WEIGHTS = {
     "claim": 22, "claim_job": 3, "settle": 18, "release": 3, "renew": 2, "progress": 1,
     "record_step": 4, "predecessors": 10, "cancel_requested": 1,
 }  # fmt: skip
-IN_TRANSACTION = CALLERS | {
+TRANSACTION_WEIGHTS = CALLER_WEIGHTS | {
     "dispatch": 20, "dispatch_many": 5, "cancel": 18, "force_release": 8, "atomic": 5, "prune": 0,
 }  # fmt: skip
-# The status of the jobs that a verb is for. Without such a job, the verb is drawn less often.
-STATUSES = {
-    "cancel": UNFINISHED,
+# The job statuses that each operation applies to. If no job has such a status, the
+# operation is drawn less often.
+TARGET_STATUSES = {
+    "cancel": UNFINISHED_STATUSES,
     "force_release": ["running"],
     **dict.fromkeys(
         ["retry", "job_retry", "prune"], ("succeeded", "failed", "cancelled")
     ),
     **dict.fromkeys(["claim", "claim_job", "change", "run_now"], ("pending",)),
 }
-CHANGES = {
+CHANGE_VALUES = {
     "arg": [0, 1, 2],
     "priority": [0, 1, -1],
     "delay": [0, *DURATIONS],
@@ -50,7 +52,7 @@ CHANGES = {
     "queue": QUEUES,
     "max_attempts": [3],
 }
-OUTCOMES = {
+OUTCOME_VALUES = {
     "Succeeded": [1, 2, 3, 4, None],
     "Failed": [None],
     "RetryLater": [0, 930],
@@ -61,86 +63,100 @@ OUTCOMES = {
 
 
 class RandomCalls:
-    """The calls of one example. The method of each verb returns its arguments, or None."""
+    """A generator of the random calls for one example.
+
+    For each operation of the model, the method of the same name returns random
+    arguments.
+    """
 
     def __init__(self, features):
         self.features = features
-        # The names of all jobs that were added, including those removed or rolled back since.
-        self._added = []
+        # The names of all jobs added so far, including those that were later deleted or
+        # rolled back.
+        self._added_names = []
         self._names, self._tokens = count(1), count(1)
-        self._draw = self._model = self._verb = None
-        # The job that most calls of the current transaction are about.
-        self._focus = None
+        self._draw = self._model = self._operation = None
+        # The job that most calls in the current transaction operate on.
+        self._focus_job = None
 
-    def next(self, draw, model, verbs=CALLERS | WORKERS):
-        """Return a call that can be made to this model. `draw`: returns a value of a strategy."""
+    def draw_call(self, draw, model, weights=CALLER_WEIGHTS | WORKER_WEIGHTS):
+        """Return a random call that is valid for `model`. `draw` draws a value from a strategy."""
         self._draw, self._model = draw, model
-        self._added += [name for name in model.jobs if name not in self._added]
+        self._added_names += [
+            name for name in model.jobs if name not in self._added_names
+        ]
         statuses = {job.status for job in model.jobs.values()}
         choices = []
-        for verb in filter(self._is_possible, verbs):
-            is_idle = verb in STATUSES and statuses.isdisjoint(STATUSES[verb])
-            choices += [verb] * (verbs[verb] // 4 if is_idle else verbs[verb])
-        self._verb = self._one_of(choices)
-        return call(self._verb, **getattr(self, self._verb)())
+        for operation in filter(self._is_possible, weights):
+            has_no_target = operation in TARGET_STATUSES and statuses.isdisjoint(
+                TARGET_STATUSES[operation]
+            )
+            choices += [operation] * (
+                weights[operation] // 4 if has_no_target else weights[operation]
+            )
+        self._operation = self._one_of(choices)
+        return call(self._operation, **getattr(self, self._operation)())
 
-    def _is_possible(self, verb):
+    def _is_possible(self, operation):
         model = self._model
-        if verb in ("dispatch", "dispatch_many", "chain"):
-            return verb != "chain" or "after" in self.features
-        if verb == "resume":
+        if operation in ("dispatch", "dispatch_many", "chain"):
+            return operation != "chain" or "after" in self.features
+        if operation == "resume":
             return bool(model.paused)
-        if verb == "atomic":
+        if operation == "atomic":
             return True
-        if verb == "predecessors":
+        if operation == "predecessors":
             return bool(self._runs_of_followers())
-        if verb in WORKERS and not verb.startswith("claim"):
+        if operation in WORKER_WEIGHTS and not operation.startswith("claim"):
             return bool(model.runs)
         return bool(model.jobs)
 
-    # --- Values. Hypothesis shrinks towards the first choice.
+    # --- Random values. Hypothesis shrinks towards the first choice.
 
     def _one_of(self, choices):
         return choices[self._draw(st.integers(0, len(choices) - 1))]
 
     def _maybe(self, times=1, out_of=2):
+        """Return True with a probability of `times` / `out_of`."""
         return self._draw(st.integers(0, out_of - 1)) >= out_of - times
 
-    def _uses(self, feature, times=1, out_of=2):
+    def _maybe_use_feature(self, feature, times=1, out_of=2):
         return feature in self.features and self._maybe(times, out_of)
 
-    def _job(self):
-        """Return the name of a job, mostly of one that the verb is for."""
-        if self._focus is not None and self._maybe(5, 6):
-            return self._focus
-        statuses = STATUSES.get(self._verb, ())
-        suited = [
+    def _random_job(self):
+        """Return a random job name, preferring jobs that the current operation applies to."""
+        if self._focus_job is not None and self._maybe(5, 6):
+            return self._focus_job
+        statuses = TARGET_STATUSES.get(self._operation, ())
+        applicable = [
             job.name for job in self._model.jobs.values() if job.status in statuses
         ]
-        return self._one_of(suited if suited and self._maybe(5, 6) else self._added)
+        return self._one_of(
+            applicable if applicable and self._maybe(5, 6) else self._added_names
+        )
 
-    def _jobs(self):
+    def _random_jobs(self):
         if self._maybe(1, 5):
             return list(self._model.jobs)
-        return sorted({self._job() for _ in range(self._one_of([1, 1, 2]))})
+        return sorted({self._random_job() for _ in range(self._one_of([1, 1, 2]))})
 
-    def _queue(self):
+    def _random_queue(self):
         return self._one_of(QUEUES)
 
-    def _group(self):
+    def _random_group(self):
         return self._one_of(["g", "h"])
 
-    def _time(self):
+    def _random_time(self):
         return self._model.now + self._one_of([*DURATIONS, -150])
 
-    def _run(self):
-        """Return a run, mostly one that has its lease."""
+    def _random_run(self):
+        """Return a random run, preferring runs that still hold their lease."""
         runs = list(self._model.runs)
-        leased = [run for run in runs if self._model._leased(run)]
+        leased = [run for run in runs if self._model._get_leased_job(run)]
         return self._one_of(leased if leased and self._maybe(3, 4) else runs)
 
-    def _token(self):
-        return self._model.runs[self._run()]
+    def _random_token(self):
+        return self._model.runs[self._random_run()]
 
     def _runs_of_followers(self):
         jobs = self._model.jobs.values()
@@ -150,40 +166,41 @@ class RandomCalls:
 
     def dispatch(self, earlier=()):
         spec = {"name": next(self._names), "arg": self._one_of([0, 1, 2])}
-        if self._uses("tasks", 2, 3):
+        if self._maybe_use_feature("tasks", 2, 3):
             spec["task"] = self._one_of(["fleeting", "derived"])
-        if self._uses("queues"):
-            spec["queue"] = self._queue()
-        if self._uses("dedup", 4, 5):
-            spec["dedup"] = self._dedup()
-        if self._uses("delay"):
+        if self._maybe_use_feature("queues"):
+            spec["queue"] = self._random_queue()
+        if self._maybe_use_feature("dedup", 4, 5):
+            spec["dedup"] = self._random_dedup()
+        if self._maybe_use_feature("delay"):
             is_delay = self._maybe()
             spec |= (
                 {"delay": self._one_of(DURATIONS)}
                 if is_delay
-                else {"run_at": self._time()}
+                else {"run_at": self._random_time()}
             )
-        if self._uses("expires"):
-            # 65: the next call may claim the job less than ten seconds before its expiry.
+        if self._maybe_use_feature("expires"):
+            # With 65 seconds, the next call can claim the job less than ten seconds
+            # before it expires.
             seconds = self._one_of([*DURATIONS, 65])
             is_instant = self._maybe(1, 4)
             at = self._model.now + seconds
             spec |= {"expires_at": at} if is_instant else {"expires": seconds}
-        if self._uses("details"):
+        if self._maybe_use_feature("details"):
             spec["priority"] = self._one_of([1, -1])
-        if self._uses("details", 1, 4):
+        if self._maybe_use_feature("details", 1, 4):
             spec |= {"max_attempts": 3, "meta": {"a": spec["arg"]}, "timeout": 30}
-        holder = self._added and self._model.jobs.get(self._job())
-        if holder and holder.dedup_id and self._maybe(3 if self._focus else 2, 4):
-            dedup = self._dedup() | {"id": holder.dedup_id}
+        holder = self._added_names and self._model.jobs.get(self._random_job())
+        if holder and holder.dedup_id and self._maybe(3 if self._focus_job else 2, 4):
+            dedup = self._random_dedup() | {"id": holder.dedup_id}
             if holder.status == "running" and self._maybe():
                 dedup["rerun"] = True
             if holder.dedup_ttl and self._maybe():
                 dedup |= {"ttl": holder.dedup_ttl, "extend": True}
             spec |= {"task": holder.task, "queue": holder.queue, "dedup": dedup}
-        return spec | self._limits() | self._dependencies(earlier)
+        return spec | self._random_limits() | self._random_dependencies(earlier)
 
-    def _dedup(self):
+    def _random_dedup(self):
         dedup = {"id": self._one_of(["id0", "id1", "id2"])}
         if self._maybe(1, 3):
             dedup["ttl"] = self._one_of(DURATIONS)
@@ -195,34 +212,34 @@ class RandomCalls:
                 dedup[flag] = True
         return dedup
 
-    def _limits(self):
+    def _random_limits(self):
         spec = {}
-        supersedes = self._uses("supersedes")
-        if supersedes or self._uses("concurrency", 3, 4):
+        supersedes = self._maybe_use_feature("supersedes")
+        if supersedes or self._maybe_use_feature("concurrency", 3, 4):
             keys = self._one_of([["k"], ["k"], ["k"], ["l"], ["k", "l"], ["l", "k"]])
             spec["concurrency"] = [(key, self._one_of([1, 1, 2])) for key in keys]
         if supersedes:
             spec["supersedes"] = True
-        if self._uses("rate", 2, 3):
+        if self._maybe_use_feature("rate", 2, 3):
             periods = self._one_of([[930], [930], [150], [150, 930]])
             spec["rate"] = [("r", self._one_of([1, 1, 2]), per) for per in periods]
         return spec
 
-    def _dependencies(self, earlier):
+    def _random_dependencies(self, earlier):
         spec = {}
-        if self._uses("groups"):
-            spec["group"] = self._group()
-        choices = [*earlier, *earlier, *self._model.jobs, *self._added[-3:]]
+        if self._maybe_use_feature("groups"):
+            spec["group"] = self._random_group()
+        choices = [*earlier, *earlier, *self._model.jobs, *self._added_names[-3:]]
         if "groups" in self.features:
             choices += ["g", "h"] * (1 + len(choices) // 4)
-        if choices and self._uses("after"):
+        if choices and self._maybe_use_feature("after"):
             spec["after"] = [
                 self._one_of(choices) for _ in range(self._one_of([1, 1, 2]))
             ]
             if self._maybe(1, 3):
                 spec["even_if_failed"] = True
-        elif self._uses("groups", 1, 3):
-            spec["after_group"] = self._group()
+        elif self._maybe_use_feature("groups", 1, 3):
+            spec["after_group"] = self._random_group()
         return spec
 
     def dispatch_many(self):
@@ -235,47 +252,53 @@ class RandomCalls:
         sizes = self._one_of([[1, 1], [1, 1, 1], [2, 1], [1, 2, 1]])
         stages = [[self.dispatch() for _ in range(size)] for size in sizes]
         for spec in (spec for stage in stages[1:] for spec in stage):
-            spec.pop("after_group", None)  # a follower can't have it
+            # `after_group` can't be combined with `after`.
+            spec.pop("after_group", None)
         return {"stages": stages}
 
-    # --- Other verbs of callers
+    # --- Other operations available to user code
 
     def atomic(self):
-        # Later calls are drawn for the state that the earlier ones leave.
+        # Apply each call to a copy of the model, so that the next call is drawn for the
+        # resulting state.
         draw, model, calls = self._draw, deepcopy(self._model), []
         is_savepoint, model.in_transaction = model.in_transaction, True
         if model.jobs and not is_savepoint:
             running = [
                 job.name for job in model.jobs.values() if job.status == "running"
             ]
-            self._focus = self._one_of(
+            self._focus_job = self._one_of(
                 running if running and self._maybe(3, 4) else list(model.jobs)
             )
-        verbs = IN_TRANSACTION | ({"atomic": 0} if is_savepoint else {})
+        weights = TRANSACTION_WEIGHTS | ({"atomic": 0} if is_savepoint else {})
         for _ in range(self._one_of([1, 2, 2, 3, 3, 4])):
-            calls.append(self.next(draw, model, verbs))
+            calls.append(self.draw_call(draw, model, weights))
             model.apply(calls[-1])
-            self._added += [name for name in model.jobs if name not in self._added]
-        self._focus = self._focus if is_savepoint else None
+            self._added_names += [
+                name for name in model.jobs if name not in self._added_names
+            ]
+        self._focus_job = self._focus_job if is_savepoint else None
         return {"calls": calls, "commit": not self._maybe(1, 4)}
 
     def sleep(self):
         return {"seconds": self._one_of([120, 900, 1200, 1800, 3600])}
 
     def cancel(self):
-        return {"jobs": self._jobs()}
+        return {"jobs": self._random_jobs()}
 
     retry = run_now = remove = wait = cancel
 
     def change(self):
-        names = self._one_of([*([name] for name in CHANGES), ["arg", "queue", "delay"]])
-        values = {name: self._one_of(CHANGES[name]) for name in names}
+        names = self._one_of(
+            [*([name] for name in CHANGE_VALUES), ["arg", "queue", "delay"]]
+        )
+        values = {name: self._one_of(CHANGE_VALUES[name]) for name in names}
         if "run_at" in values:
             values["run_at"] += self._model.now
-        return {"jobs": self._jobs(), **values}
+        return {"jobs": self._random_jobs(), **values}
 
     def force_release(self):
-        jobs = self._jobs()
+        jobs = self._random_jobs()
         return {"jobs": jobs} | ({"claims": {jobs[0]: 1}} if self._maybe(1, 4) else {})
 
     def prune(self):
@@ -288,7 +311,7 @@ class RandomCalls:
         return {"queue": self._one_of([*sorted(self._model.paused), "default"])}
 
     def job_cancel(self):
-        return {"job": self._job()}
+        return {"job": self._random_job()}
 
     job_retry = job_wait = why = job_cancel
 
@@ -309,29 +332,29 @@ class RandomCalls:
         return claim
 
     def claim_job(self):
-        return {"token": next(self._tokens), "job": self._job()}
+        return {"token": next(self._tokens), "job": self._random_job()}
 
     def settle(self):
         outcomes = []
-        for run in sorted({self._run() for _ in range(self._one_of([1, 1, 3]))}):
-            name = self._one_of(["Succeeded", "Succeeded", "Failed", *OUTCOMES])
-            outcomes.append((run, name, self._one_of(OUTCOMES[name])))
+        for run in sorted({self._random_run() for _ in range(self._one_of([1, 1, 3]))}):
+            name = self._one_of(["Succeeded", "Succeeded", "Failed", *OUTCOME_VALUES])
+            outcomes.append((run, name, self._one_of(OUTCOME_VALUES[name])))
         return {"outcomes": outcomes}
 
     def release(self):
         how = self._one_of(["stopped", "unstarted", "died", "died alone"])
-        return {"token": self._token(), "how": how}
+        return {"token": self._random_token(), "how": how}
 
     def renew(self):
-        return {"token": self._token()}
+        return {"token": self._random_token()}
 
     cancel_requested = renew
 
     def progress(self):
-        return {"run": self._run(), "value": self._one_of([1, 2])}
+        return {"run": self._random_run(), "value": self._one_of([1, 2])}
 
     def record_step(self):
-        return {"run": self._run(), "step": self._one_of(["a", "b"])}
+        return {"run": self._random_run(), "step": self._one_of(["a", "b"])}
 
     def predecessors(self):
         return {"run": self._one_of(self._runs_of_followers())}

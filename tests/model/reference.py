@@ -1,11 +1,21 @@
 """The reference model: the queue's documented behaviour, in plain Python.
 
-Read it as the specification. It has no database, locks or processes, and imports nothing of the
-package. test_machine.py makes the same calls to this model and to the real queue.
+Read this module as the specification. It uses no database, locks or processes, and
+imports nothing from the package. test_machine.py makes the same calls to this model and
+to the real queue, and compares the results.
 
-Calls are plain data: see call(). A job has a name, which its dispatch chooses, instead of an id.
-Times are seconds from the start of the test, and pass only by sleep(). Every task takes one
-argument. A verb that sorts jobs by what happened to them returns {what happened: names}.
+Conventions:
+
+- Each public method of Model is an operation on the queue. A call to one is plain data
+  (see call()), so that it can be generated, printed and replayed.
+- A job is identified by a `name`, an integer that the caller of dispatch() chooses,
+  instead of by a database id.
+- Times are seconds since the start of the test. Only sleep() advances the clock.
+- Every task takes a single argument, `arg`.
+- Operations on several jobs group the job names by result, for example {"cancelled":
+  {1, 2}, "unchanged": {3}}.
+
+The glossary in docs/concepts.md defines terms such as run, round, holder and follower.
 """
 
 from collections import Counter
@@ -14,20 +24,23 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import NamedTuple
 
-# --- The project that is modelled. driver.py makes its settings and tasks from these.
+# --- Configuration of the modelled project. driver.py builds the real settings and
+# tasks from these constants.
 
 LEASE, SAFETY_BUFFER, MAX_ERRORS = 1830, 600, 10
-# By status: (age, count). The task "fleeting" has a retention of 0 instead.
+# Maps a status to (maximum age in seconds, maximum number of jobs kept). The task
+# "fleeting" overrides this with a retention of 0.
 RETENTION = {"succeeded": (630, None), "failed": (7230, 1), "cancelled": (3630, None)}
-# The settings CONCURRENCY and RATE (limit, per) of queues.
+# The per-queue settings CONCURRENCY and RATE. A rate is (limit, period in seconds).
 QUEUE_CONCURRENCY = {"capped": 2}
 QUEUE_RATE = {"metered": (2, 930)}
-# The task "derived" makes its dedup id and its concurrency key of its argument.
-DERIVED_ID, DERIVED_KEY = "id{}", "key{}"
+# The task "derived" builds its dedup id and its concurrency key from its argument,
+# using these templates.
+DERIVED_DEDUP_ID, DERIVED_CONCURRENCY_KEY = "id{}", "key{}"
 
-UNFINISHED = ("pending", "running")
-# By status, what asking for a job's result raises.
-NO_RESULT = {
+UNFINISHED_STATUSES = ("pending", "running")
+# Maps a job's status to the exception that is raised when its result is requested.
+RESULT_ERRORS_BY_STATUS = {
     "failed": "JobFailed",
     "cancelled": "JobWasCancelled",
     "removed": "JobGone",
@@ -35,25 +48,30 @@ NO_RESULT = {
 
 
 class Call(NamedTuple):
-    verb: str
+    """A method call as plain data: the method's name and its keyword arguments."""
+
+    operation: str
     arguments: dict
 
     def __repr__(self):
         arguments = "".join(f", {k}={v!r}" for k, v in self.arguments.items())
-        return f"call({self.verb!r}{arguments})"
+        return f"call({self.operation!r}{arguments})"
 
 
-def call(verb, **arguments):
-    """Return a call of the method `verb` of Model, or of driver.Driver."""
-    return Call(verb, arguments)
+def call(operation, **arguments):
+    """Return a Call of the method named `operation` on Model or driver.Driver."""
+    return Call(operation, arguments)
 
 
-class Raises(Exception):
-    """A call raises the exception of this name, and changes nothing."""
+class ExpectedError(Exception):
+    """An exception that the real queue is expected to raise, given by its class name.
+
+    A call that raises it leaves the queue unchanged.
+    """
 
 
 class Limit(NamedTuple):
-    """A concurrency key, or with `per` a rate."""
+    """A concurrency limit on a key or, if `per` (seconds) is set, a rate limit."""
 
     key: str
     limit: int
@@ -62,6 +80,8 @@ class Limit(NamedTuple):
 
 @dataclass
 class Job:
+    """The state of one job. driver.py compares most fields with the real database row."""
+
     name: int
     task: str
     arg: int
@@ -73,21 +93,21 @@ class Job:
     meta: dict
     timeout: int | None
     expires_at: int | None
-    limits: list  # concurrency keys first
+    limits: list  # Concurrency limits come before rate limits.
 
     status: str = "pending"
     round: int = 1
     attempts: int = 0
     claims: int = 0
     errors: int = 0
-    result: object = None  # None if it could not be stored
+    result: object = None  # Stays None if the result could not be stored.
     progress: object = None
     steps: set = field(default_factory=set)
     has_started: bool = False
     finished_at: int | None = None
     awaits_retry: bool = False
 
-    # Deduplication
+    # Deduplication state.
     dedup_id: str | None = None
     released_dedup_id: str | None = None
     dedup_ttl: int | None = None
@@ -95,14 +115,15 @@ class Job:
     dedup_hold: str = ""
     suppressed: int = 0
 
-    # Waiting for other jobs. `after` has names of jobs (int) and labels of groups (str).
+    # Dependencies on other jobs. `after` contains job names (int) and group labels (str).
     after: list = field(default_factory=list)
     even_if_failed: bool = False
-    removed_members: list = field(default_factory=list)  # the group of each
+    # The group label of each job that was deleted from a group in `after`.
+    removed_members: list = field(default_factory=list)
     awaits_jobs: bool = False
     after_group: str | None = None
 
-    # The current run, and what was asked of the job during it
+    # The current run, and the requests (cancel, rerun, supersede) made while it is running.
     token: int | None = None
     claimed_at: int | None = None
     lease_ends: int | None = None
@@ -112,97 +133,123 @@ class Job:
     next_arg: int | None = None
     superseded_by: int | None = None
 
-    # Lost workers
+    # Crash tracking. A job whose worker was lost becomes a suspect, which means that it
+    # runs in a process of its own. `lost_alone` counts the crashes in such a process.
     recoveries: int = 0
     lost_alone: int = 0
     suspect: bool = False
 
     @property
     def concurrency_key(self):
-        return next((one.key for one in self.limits if one.per is None), None)
+        return next((limit.key for limit in self.limits if limit.per is None), None)
 
     @property
     def claim_order(self):
-        # Ties go to the oldest job, which comes first in Model.jobs.
-        return -self.priority, self.run_at, self.is_limited
+        # sorted() is stable and Model.jobs is in creation order, so the oldest job wins ties.
+        return -self.priority, self.run_at, self.has_rate_or_multiple_limits
 
     @property
-    def is_limited(self):
-        return len(self.limits) > 1 or any(one.per for one in self.limits)
+    def has_rate_or_multiple_limits(self):
+        return len(self.limits) > 1 or any(limit.per for limit in self.limits)
 
 
 class Model:
-    """The whole queue. `vendor` is Django's name of the database."""
+    """An in-memory model of the whole queue.
+
+    `vendor` is the `connection.vendor` of the database whose behaviour is modelled.
+    """
 
     def __init__(self, vendor="sqlite"):
         self.vendor = vendor
         self.now = 0
-        self.jobs = {}  # by name, the oldest first
+        self.jobs = {}  # Maps name to Job, in creation order.
         self.paused = set()
-        self.starts = []  # (rate's key, per, time) of each claim
-        # The runs that workers have not ended, lost ones too: (name, claims) -> token.
+        # Has one (key, period, time) entry for each time that a claim used up part of a
+        # rate limit.
+        self.rate_usage = []
+        # Maps (job name, claim count) to the worker's token, for each run that its
+        # worker has not ended yet. This includes runs that have lost their lease.
         self.runs = {}
         self.in_transaction = False
 
     def apply(self, call):
-        """Make a call. Return its answer, or ("raises", name of the exception)."""
+        """Execute a Call and return its result, or ("raises", exception name) if it raises."""
         try:
-            return getattr(self, call.verb)(**call.arguments)
-        except Raises as error:
+            return getattr(self, call.operation)(**call.arguments)
+        except ExpectedError as error:
             return "raises", str(error)
 
     def sleep(self, seconds):
         self.now += seconds
 
     def atomic(self, calls, commit=True):
-        """Make calls in a transaction or savepoint: they take effect in order, or not at all."""
-        before, was_in_transaction = deepcopy(self.jobs), self.in_transaction
+        """Execute the calls in order in a transaction or savepoint, and return their results.
+
+        If `commit` is False, all of their changes are rolled back.
+        """
+        saved_jobs, was_in_transaction = deepcopy(self.jobs), self.in_transaction
         paused, self.in_transaction = set(self.paused), True
-        answers = [self.apply(one) for one in calls]
+        results = [self.apply(call) for call in calls]
         self.in_transaction = was_in_transaction
         if not commit:
-            self.jobs, self.paused = before, paused
-        return answers
+            self.jobs, self.paused = saved_jobs, paused
+        return results
 
     # --- Dispatching (tasks.md, options.md, dedup.md)
 
     def dispatch(self, **spec):
-        """Return the name of the new job or of the holder, and the outcome."""
+        """Dispatch a job and return (job name, outcome).
+
+        For a duplicate, the name is that of the existing job that holds the dedup id.
+        """
         return self.dispatch_many([spec])[0]
 
     def dispatch_many(self, specs):
-        """Dispatch the specs one by one, all or none. `after` may name an earlier spec."""
-        self._check_workflow(specs)
-        before, answers = deepcopy(self.jobs), {}
+        """Dispatch the specs in order. If one of them raises, none takes effect.
+
+        A spec's `after` may refer to an earlier spec in the same call.
+        """
+        self._validate_batch(specs)
+        saved_jobs, results = deepcopy(self.jobs), {}
         try:
             for spec in specs:
-                named = spec.get("after", [])
-                after = [answers[one][0] if one in answers else one for one in named]
-                answers[spec["name"]] = self._dispatch(**{**spec, "after": after})
-        except Raises:
-            self.jobs = before
+                predecessor_names = spec.get("after", [])
+                after = [
+                    results[name][0] if name in results else name
+                    for name in predecessor_names
+                ]
+                results[spec["name"]] = self._dispatch(**{**spec, "after": after})
+        except ExpectedError:
+            self.jobs = saved_jobs
             raise
-        return list(answers.values())
+        return list(results.values())
 
     def chain(self, stages):
-        """Dispatch lists of specs, each of which follows the list before it."""
+        """Dispatch stages (lists of specs), each of which waits for the previous stage."""
         specs, previous = [], []
         for stage in stages:
             specs += [{**s, "after": [*previous, *s.get("after", [])]} for s in stage]
             previous = [spec["name"] for spec in stage]
         return self.dispatch_many(specs)
 
-    def _check_workflow(self, specs):
-        """Refuse jobs of one call that wait for themselves, or whose workflow supersedes itself."""
+    def _validate_batch(self, specs):
+        """Reject a batch of specs that could never complete.
+
+        That is the case if their dependencies form a cycle, or if a job and the
+        predecessors it needs include both a superseding job and the job that it
+        supersedes.
+        """
         jobs = [self._new_job(**spec) for spec in specs]
 
         def ancestors(job, follows):
-            found = [one for one in jobs if follows(job, one)]
-            for ancestor in found:
-                found += [
-                    one for one in jobs if follows(ancestor, one) and one not in found
+            ancestor_jobs = [candidate for candidate in jobs if follows(job, candidate)]
+            for ancestor in ancestor_jobs:
+                ancestor_jobs += [
+                    candidate
+                    for candidate in jobs
+                    if follows(ancestor, candidate) and candidate not in ancestor_jobs
                 ]
-            return found
+            return ancestor_jobs
 
         def waits_for(job, other):
             return _follows(job, other) or job.after_group == (other.group or "")
@@ -210,23 +257,25 @@ class Model:
         def needs(job, other):
             return _follows(job, other) and not job.even_if_failed
 
-        superseded = []  # (older, newer)
+        superseded = []  # Contains (older job, newer job) pairs.
         for index, (spec, job) in enumerate(zip(specs, jobs, strict=True)):
             is_duplicate = job.dedup_id and any(
-                (one.queue, one.dedup_id) == (job.queue, job.dedup_id)
-                for one in jobs[:index]
+                (candidate.queue, candidate.dedup_id) == (job.queue, job.dedup_id)
+                for candidate in jobs[:index]
             )
             if spec.get("supersedes") and not is_duplicate:
                 key = job.concurrency_key
                 superseded += [
-                    (one, job) for one in jobs[:index] if one.concurrency_key == key
+                    (candidate, job)
+                    for candidate in jobs[:index]
+                    if candidate.concurrency_key == key
                 ]
         for job in jobs:
             workflow = [job, *ancestors(job, needs)]
             if job in ancestors(job, waits_for) or any(
                 older in workflow and newer in workflow for older, newer in superseded
             ):
-                raise Raises("ValueError")
+                raise ExpectedError("ValueError")
 
     def _new_job(
         self, name, task="plain", arg=0, queue="default", priority=0, delay=0, run_at=None,
@@ -234,14 +283,15 @@ class Model:
         dedup=None, concurrency=(), supersedes=False, rate=(),
         after=(), even_if_failed=False, after_group=None,
     ):  # fmt: skip
+        """Build a Job from dispatch options, without adding it to the queue."""
         if (after and after_group) or (even_if_failed and not after):
-            raise Raises("ValueError")
+            raise ExpectedError("ValueError")
         run_at = self.now + delay if run_at is None else run_at
         expires_at = expires_at if expires is None else self.now + expires
         if task == "derived":
-            dedup = dedup or {"id": DERIVED_ID.format(arg)}
-            concurrency = concurrency or [(DERIVED_KEY.format(arg), 1)]
-        limits = [Limit(*one) for one in (*concurrency, *rate)]
+            dedup = dedup or {"id": DERIVED_DEDUP_ID.format(arg)}
+            concurrency = concurrency or [(DERIVED_CONCURRENCY_KEY.format(arg), 1)]
+        limits = [Limit(*limit) for limit in (*concurrency, *rate)]
         job = Job(
             name, task, arg, queue, priority, run_at, max_attempts, group, meta or {},
             timeout, expires_at, _with_queue_limits(limits, queue, not concurrency),
@@ -257,35 +307,46 @@ class Model:
     def _dispatch(self, **spec):
         job = self._new_job(**spec)
         if job.expires_at is not None and job.expires_at <= job.run_at:
-            raise Raises("ValueError")
-        if holder := self._holder(job.queue, job.dedup_id):
-            return holder.name, self._duplicate(holder, job, **spec.get("dedup", {}))
-        if any(isinstance(one, int) and one not in self.jobs for one in job.after):
-            raise Raises("JobGone")
+            raise ExpectedError("ValueError")
+        if holder := self._get_dedup_holder(job.queue, job.dedup_id):
+            return holder.name, self._apply_duplicate(
+                holder, job, **spec.get("dedup", {})
+            )
+        if any(
+            isinstance(predecessor, int) and predecessor not in self.jobs
+            for predecessor in job.after
+        ):
+            raise ExpectedError("JobGone")
         if spec.get("supersedes"):
             self._supersede(job)
         self.jobs[job.name] = job
         return job.name, "added"
 
-    def _holder(self, queue, dedup_id):
-        """Return the job that holds the id. A job that has let go of the id loses it now."""
+    def _get_dedup_holder(self, queue, dedup_id):
+        """Return the job that currently holds the dedup id in this queue, or None.
+
+        If a job still has the id but its hold has ended, release the id as a side
+        effect.
+        """
         for job in self.jobs.values():
             if dedup_id and (job.queue, job.dedup_id) == (queue, dedup_id):
                 until = job.dedup_hold
-                is_unfinished = job.status in UNFINISHED
+                is_unfinished = job.status in UNFINISHED_STATUSES
                 holds = until == "removed" or (until == "finished" and is_unfinished)
-                if (holds or self._in_window(job)) and not self._has_expired(job):
+                if (holds or self._is_in_dedup_window(job)) and not self._has_expired(
+                    job
+                ):
                     return job
-                self._expire([job])
+                self._cancel_expired([job])
                 job.dedup_id, job.released_dedup_id = None, dedup_id
         return None
 
-    def _duplicate(
+    def _apply_duplicate(
         self, holder, new, extend=False, replace=False, postpone=False, rerun=False, **_
     ):
-        """Apply a duplicate's rules to the holder, and return the outcome."""
+        """Apply a duplicate dispatch's dedup options to the existing job; return the outcome."""
         if holder.task != new.task:
-            raise Raises("DedupConflict")
+            raise ExpectedError("DedupConflict")
         outcome = "skipped"
         holder.suppressed += 1
         if extend and holder.dedup_ttl:
@@ -297,13 +358,15 @@ class Model:
             if postpone:
                 holder.run_at = new.run_at
             if self._expires_before(holder, holder.run_at):
-                raise Raises("ValueError")
+                raise ExpectedError("ValueError")
         if rerun and holder.status == "running":
             outcome, holder.rerun, holder.superseded_by = "rerun", True, None
             if replace:
                 holder.next_arg = new.arg
         elif holder.status == "running" and holder.is_first_run:
-            # A job that was claimed just before its expiry may be released unstarted.
+            # A job that was claimed less than 10 seconds before its expiry may be
+            # released without starting, and then expire. Keep the later expiry so that
+            # the duplicate's work isn't lost.
             expires_at = holder.expires_at or inf
             if expires_at - holder.claimed_at < 10:
                 holder.expires_at = new.expires_at and max(new.expires_at, expires_at)
@@ -311,10 +374,11 @@ class Model:
 
     def _set_argument(self, job, arg):
         job.arg = arg
-        if job.steps:  # they were recorded with the old argument
+        if job.steps:  # The stored steps belong to the old argument, so discard them.
             self._reset_round(job)
 
     def _supersede(self, new):
+        """Cancel pending jobs with `new`'s concurrency key; mark running ones as superseded."""
         for job in self.jobs.values():
             if job.concurrency_key == new.concurrency_key:
                 if job.status == "pending":
@@ -322,9 +386,12 @@ class Model:
                 elif job.status == "running":
                     job.superseded_by, job.rerun, job.next_arg = new.name, False, None
 
-    # --- Managing jobs (jobs.md). `jobs`: names; those of removed jobs are ignored.
+    # --- Managing jobs (jobs.md). `jobs` is a list of job names. Names of deleted jobs
+    # are ignored.
 
     def cancel(self, jobs):
+        """Cancel pending jobs immediately, and request the cancellation of running jobs."""
+
         def cancel(job):
             if job.status == "pending":
                 self._finish(job, "cancelled")
@@ -334,17 +401,21 @@ class Model:
                 return "requested"
             return "unchanged"
 
-        return _sort(self._named(jobs), cancel)
+        return _group_by_result(self._get_jobs(jobs), cancel)
 
     def retry(self, jobs):
-        skipped = []  # (job, holder of the dedup id that is in its way)
+        """Make finished jobs pending again, unless another job now holds their dedup id.
+
+        If a job is skipped because of such a conflict, its followers are skipped too.
+        """
+        skipped = []  # Contains (job, the other job that holds its dedup id) pairs.
 
         def retry(job):
-            if job.status in UNFINISHED:
+            if job.status in UNFINISHED_STATUSES:
                 return "unfinished"
             holders = [holder for other, holder in skipped if _follows(job, other)]
-            wanted = job.queue, job.released_dedup_id
-            if holder := holders[0] if holders else self._holder(*wanted):
+            dedup_key = job.queue, job.released_dedup_id
+            if holder := holders[0] if holders else self._get_dedup_holder(*dedup_key):
                 skipped.append((job, holder))
                 return "conflicts", holder.name
             if job.released_dedup_id:
@@ -353,18 +424,33 @@ class Model:
             job.awaits_jobs = bool(job.after)
             return "retried"
 
-        def needs_id(job):
-            return job.status not in UNFINISHED and job.released_dedup_id is not None
+        def must_reacquire_dedup_id(job):
+            return (
+                job.status not in UNFINISHED_STATUSES
+                and job.released_dedup_id is not None
+            )
 
-        # Predecessors go first. Apart from that, a dedup id goes to the job that still has it, or
-        # else to the newest.
-        left, order = self._expire(self._named(jobs)), []
-        while free := [j for j in left if not any(_follows(j, one) for one in left)]:
-            order.append(next((job for job in free if not needs_id(job)), free[-1]))
-            left.remove(order[-1])
-        return _sort(order + left, retry)
+        # Retry predecessors before their followers. Apart from that, if several jobs
+        # compete for a dedup id, prefer the job that still has it, and otherwise the
+        # newest job.
+        remaining, order = self._cancel_expired(self._get_jobs(jobs)), []
+        while candidates := [
+            j
+            for j in remaining
+            if not any(_follows(j, predecessor) for predecessor in remaining)
+        ]:
+            order.append(
+                next(
+                    (job for job in candidates if not must_reacquire_dedup_id(job)),
+                    candidates[-1],
+                )
+            )
+            remaining.remove(order[-1])
+        return _group_by_result(order + remaining, retry)
 
     def run_now(self, jobs):
+        """Make pending jobs that are scheduled for later due now."""
+
         def run_now(job):
             if job.status != "pending":
                 return "not_waiting"
@@ -373,12 +459,12 @@ class Model:
             job.run_at = self.now
             return "made_due"
 
-        return _sort(self._expire(self._named(jobs)), run_now)
+        return _group_by_result(self._cancel_expired(self._get_jobs(jobs)), run_now)
 
     def change(self, jobs, delay=None, arg=None, queue=None, **values):
-        """`values`: priority, run_at, max_attempts."""
+        """Update pending jobs. `values` may contain priority, run_at and max_attempts."""
 
-        def changed(job):
+        def updated_copy(job):
             new = deepcopy(job)
             vars(new).update(values)
             if delay is not None:
@@ -386,37 +472,47 @@ class Model:
             if arg not in (None, job.arg):
                 self._set_argument(new, arg)
                 if job.task == "derived":
-                    _derive_again(new, job.arg)
+                    _update_derived_keys(new, job.arg)
             if queue not in (None, job.queue):
-                own = [one for one in new.limits if one.key != f"queue:{job.queue}"]
-                has_no_key = all(one.per for one in own)
+                job_limits = [
+                    limit for limit in new.limits if limit.key != f"queue:{job.queue}"
+                ]
+                has_no_key = all(limit.per for limit in job_limits)
                 new.queue, new.limits = (
                     queue,
-                    _with_queue_limits(own, queue, has_no_key),
+                    _with_queue_limits(job_limits, queue, has_no_key),
                 )
             return new
 
         def change(job):
             if job.status != "pending":
                 return "not_waiting"
-            new = changed(job)
+            new = updated_copy(job)
             if new == job:
                 return "unchanged"
             is_new_id = (new.queue, new.dedup_id) != (job.queue, job.dedup_id)
-            if is_new_id and (holder := self._holder(new.queue, new.dedup_id)):
+            if is_new_id and (
+                holder := self._get_dedup_holder(new.queue, new.dedup_id)
+            ):
                 return "conflicts", holder.name
             self.jobs[job.name] = new
             return "changed"
 
-        chosen = self._expire(self._named(jobs))
-        for job in chosen:
-            run_at = changed(job).run_at
+        selected = self._cancel_expired(self._get_jobs(jobs))
+        for job in selected:
+            run_at = updated_copy(job).run_at
             is_delayed = job.status == "pending" and run_at != job.run_at
             if is_delayed and self._expires_before(job, run_at):
-                raise Raises("ValueError")
-        return _sort(chosen, change)
+                raise ExpectedError("ValueError")
+        return _group_by_result(selected, change)
 
     def force_release(self, jobs, claims=None):
+        """Take running jobs away from their workers and make them pending again.
+
+        `claims` maps job names to expected claim counts. A job with a different count
+        is skipped.
+        """
+
         def force_release(job):
             if job.status != "running":
                 return "not_running"
@@ -425,36 +521,46 @@ class Model:
             self._end_run(job, "pending")
             return "released" if job.status == "pending" else "cancelled"
 
-        return _sort(self._named(jobs), force_release)
+        return _group_by_result(self._get_jobs(jobs), force_release)
 
     def remove(self, jobs):
-        def obstacle(job):
+        """Delete jobs, unless they are running, in a dedup window or needed by a follower."""
+
+        def reason_to_keep(job):
             if job.status == "running":
                 return "running"
-            return "in_window" if self._in_window(job) else None
+            return "in_window" if self._is_in_dedup_window(job) else None
 
         def remove(job):
-            if reason := obstacle(job) or (self._is_needed(job) and "busy"):
+            if reason := reason_to_keep(job) or (
+                self._is_needed_by_follower(job) and "busy"
+            ):
                 return reason
-            # An unsuccessful job that is removed by hand stops counting as a member of its group.
-            self._delete(job, is_missed=job.status == "succeeded")
+            # A job that didn't succeed and is removed manually no longer counts as a
+            # member of its group, so the group's followers ignore it.
+            self._delete(job, record_removal=job.status == "succeeded")
             return "removed"
 
-        # Pending jobs first: a follower that is removed needs its predecessors no more.
-        chosen = sorted(self._named(jobs), key=lambda job: job.status != "pending")
-        return _sort(chosen, remove)
+        # Remove pending jobs first, because removing a follower allows its predecessors
+        # to be removed too.
+        selected = sorted(self._get_jobs(jobs), key=lambda job: job.status != "pending")
+        return _group_by_result(selected, remove)
 
     def prune(self, queue=None, dry_run=False):
-        """Remove finished jobs that are past their retention; count them by status."""
-        finished = [job for job in self.jobs.values() if job.status not in UNFINISHED]
-        newer, removed = Counter(), Counter()
+        """Delete finished jobs whose retention has ended, and return the counts by status."""
+        finished = [
+            job for job in self.jobs.values() if job.status not in UNFINISHED_STATUSES
+        ]
+        newer_counts, removed = Counter(), Counter()
         for job in sorted(finished, key=lambda job: job.finished_at)[::-1]:
             age, count = (0, None) if job.task == "fleeting" else RETENTION[job.status]
-            kind = job.status, job.queue, job.task
-            is_past = job.finished_at + age <= self.now or newer[kind] >= (count or inf)
-            newer[kind] += 1
-            is_kept = self._in_window(job) or self._is_needed(job)
-            if is_past and not is_kept and queue in (None, job.queue):
+            retention_key = job.status, job.queue, job.task
+            is_past_retention = job.finished_at + age <= self.now or newer_counts[
+                retention_key
+            ] >= (count or inf)
+            newer_counts[retention_key] += 1
+            is_kept = self._is_in_dedup_window(job) or self._is_needed_by_follower(job)
+            if is_past_retention and not is_kept and queue in (None, job.queue):
                 removed[job.status] += 1
                 if not dry_run:
                     self._delete(job)
@@ -470,215 +576,263 @@ class Model:
         self.paused.discard(queue)
         return was_paused
 
-    # --- Methods of one Job, and questions
+    # --- Job instance methods and status queries
 
     def job_cancel(self, job):
         return bool(self.cancel([job]).keys() & {"cancelled", "requested"})
 
     def job_retry(self, job):
         if "retried" not in self.retry([job]):
-            raise Raises("RetryRefused")
+            raise ExpectedError("RetryRefused")
 
     def job_wait(self, job):
-        """Return the result, as job.wait(timeout=0) does."""
+        """Return the job's result or raise, like job.wait(timeout=0)."""
         [status] = self.wait([job]) or ["removed"]
         if status != "succeeded":
-            raise Raises(NO_RESULT[status])
+            raise ExpectedError(RESULT_ERRORS_BY_STATUS[status])
         return self.jobs[job].result
 
     def wait(self, jobs):
-        """Return the counts by status, as jobs.wait(timeout=0) does."""
-        chosen = self._named(jobs)
-        unfinished = [job for job in chosen if job.status in UNFINISHED]
-        if unfinished and self._has_expired(unfinished[-1]):  # it polls the newest
-            self._expire(unfinished)
-        if any(job.status in UNFINISHED for job in chosen):
-            raise Raises("WaitInTransaction" if self.in_transaction else "WaitTimeout")
-        return dict(Counter(job.status for job in chosen))
+        """Return the number of jobs by status, like jobs.wait(timeout=0)."""
+        selected = self._get_jobs(jobs)
+        unfinished = [job for job in selected if job.status in UNFINISHED_STATUSES]
+        # The real wait() polls only the newest unfinished job.
+        if unfinished and self._has_expired(unfinished[-1]):
+            self._cancel_expired(unfinished)
+        if any(job.status in UNFINISHED_STATUSES for job in selected):
+            raise ExpectedError(
+                "WaitInTransaction" if self.in_transaction else "WaitTimeout"
+            )
+        return dict(Counter(job.status for job in selected))
 
     def why(self, job):
-        """Return the kinds of the causes (troubleshooting.md). A live worker takes every queue."""
+        """Return the kinds of the causes that job.why() reports (troubleshooting.md).
+
+        The model assumes that a live worker serves every queue.
+        """
         job = self.jobs.get(job)
-        if job is None or job.status not in UNFINISHED:
+        if job is None or job.status not in UNFINISHED_STATUSES:
             return {job.status if job else "gone"}
         if job.status == "running":
-            is_past = job.lease_ends <= self.now
-            return _true(
-                running=not is_past,
-                lease_past=is_past,
+            lease_has_expired = job.lease_ends <= self.now
+            return _truthy_names(
+                running=not lease_has_expired,
+                lease_past=lease_has_expired,
                 cancel_requested=job.cancel_requested,
                 superseded=job.superseded_by is not None,
-                time_limit=job.timeout and not is_past,
+                time_limit=job.timeout and not lease_has_expired,
             )
         if self._has_expired(job):
             return {"expired"}
-        causes = self._obstacles(job)
+        causes = self._blocking_causes(job)
         if not causes:
-            ready = self._ready([job.queue], job.suspect)
+            ready = self._ready_jobs([job.queue], job.suspect)
             causes = {"next" if ready[0] is job else "behind"}
         can_expire = job.expires_at is not None and not job.has_started
-        return causes | _true(runs_alone=job.suspect, expires=can_expire)
+        return causes | _truthy_names(runs_alone=job.suspect, expires=can_expire)
 
-    def _obstacles(self, job):
-        """Return the causes for which workers don't claim a pending job."""
+    def _blocking_causes(self, job):
+        """Return the kinds of the causes that prevent workers from claiming a pending job."""
         is_due = job.run_at <= self.now
         is_waiting = job.awaits_jobs or job.after_group is not None
-        full = self._full_limits(job) if is_due and not is_waiting else []
-        return _true(
+        full_limits = self._full_limits(job) if is_due and not is_waiting else []
+        return _truthy_names(
             due_later=not is_due and not job.awaits_retry,
             retry_later=not is_due and job.awaits_retry,
             queue_paused=job.queue in self.paused,
             awaits_jobs=job.awaits_jobs,
             awaits_group=job.after_group,
-            blocked=any(one.per is None for one in full),
-            rate_limited=any(one.per for one in full),
+            blocked=any(limit.per is None for limit in full_limits),
+            rate_limited=any(limit.per for limit in full_limits),
         )
 
     # --- Claiming (workers.md, concurrency.md)
 
     def claim(self, token, queues, limit=1, alone=False, started=None):
-        """Recover lost jobs, cancel expired ones, and return the runs that start.
+        """Recover jobs with expired leases, cancel expired jobs, then claim ready jobs.
 
-        `queues`: in the worker's order. `alone`: whether to take suspects or the other jobs.
-        `started`: the runs that the real queue has chosen, for where it has a choice.
+        Return the set of new runs, each as (job name, claim count).
+
+        - `queues` is in the worker's order of preference.
+        - If `alone` is True, claim only suspects (jobs that must run in a process of
+          their own after a crash). Otherwise claim only the other jobs.
+        - `started` is the set of runs that the real queue started. Where the
+          documentation allows several results, the model makes the same choice.
         """
         for job in list(self.jobs.values()):
             is_lost = job.status == "running" and job.lease_ends <= self.now
             if is_lost and job.queue in queues:
-                self._lose_worker(job, alone=job.suspect)
-        self._expire(self.jobs.values())
-        runs, chosen = set(), self._named({name for name, _ in started or ()})
-        for job in self._ready(queues, alone):
+                self._recover_from_lost_worker(job, alone=job.suspect)
+        self._cancel_expired(self.jobs.values())
+        runs, chosen = set(), self._get_jobs({name for name, _ in started or ()})
+        for job in self._ready_jobs(queues, alone):
             if len(runs) == limit or self._full_limits(job):
                 continue
             if (
                 started is None
                 or job in chosen
-                or not self._may_wait(job, chosen, limit)
+                or not self._may_skip(job, chosen, limit)
             ):
-                runs.add(self._start(job, token))
+                runs.add(self._start_run(job, token))
         return runs
 
-    def _may_wait(self, job, chosen, limit):
-        """Whether a claim of the `chosen` jobs may skip this one, which has room to start."""
+    def _may_skip(self, job, chosen, limit):
+        """Return whether a claim of the `chosen` jobs may skip `job`, although `job`
+        could start.
+        """
 
-        def shares(limits):
+        def shared_limits(limits):
             return {(o.key, o.per) for o in limits} & {
                 (o.key, o.per) for o in job.limits
             }
 
         for other in chosen:
-            # Jobs of one key have an order only within their queue.
-            if other.queue != job.queue and shares(other.limits):
+            # Jobs that share a limit are ordered only within the same queue.
+            if other.queue != job.queue and shared_limits(other.limits):
                 return True
-            # Limited jobs and others are claimed separately, and may overtake each other.
-            is_rival = len(chosen) == limit or job.limits
-            is_other_kind = other.is_limited != job.is_limited
-            # A claim starts with the kind that has waited longest, even if that job has no room.
-            has_older = any(
-                one.is_limited == other.is_limited and one.run_at < job.run_at
-                for one in self.jobs.values()
-                if one.status == "pending" and self._full_limits(one)
-                if (one.queue, one.priority) == (other.queue, other.priority)
+            # Jobs with a rate or with several limits are claimed separately from all
+            # other jobs, so the two categories may overtake each other.
+            is_competing = len(chosen) == limit or job.limits
+            is_other_category = (
+                other.has_rate_or_multiple_limits != job.has_rate_or_multiple_limits
             )
-            may_overtake = is_other_kind and (limit > 1 or has_older)
-            if is_rival and may_overtake and other.priority == job.priority:
+            # A claim starts with the category that has the longest-waiting job, even if
+            # a full limit blocks that job.
+            has_older = any(
+                candidate.has_rate_or_multiple_limits
+                == other.has_rate_or_multiple_limits
+                and candidate.run_at < job.run_at
+                for candidate in self.jobs.values()
+                if candidate.status == "pending" and self._full_limits(candidate)
+                if (candidate.queue, candidate.priority)
+                == (other.queue, other.priority)
+            )
+            may_overtake = is_other_category and (limit > 1 or has_older)
+            if is_competing and may_overtake and other.priority == job.priority:
                 return True
-        # It may wait its turn behind a job that has a smaller limit, or needs another process.
-        jobs = sorted(self.jobs.values(), key=lambda one: one.claim_order)
+        # The job may have to wait behind an earlier job with the same key, if that job
+        # is blocked by a smaller limit or needs another process (only one of the two is
+        # a suspect).
+        jobs = sorted(self.jobs.values(), key=lambda candidate: candidate.claim_order)
         return any(
-            shares(self._full_limits(one) if one.suspect == job.suspect else one.limits)
-            for one in jobs[: jobs.index(job)]
-            if one.status == "pending" and one.queue == job.queue
+            shared_limits(
+                self._full_limits(candidate)
+                if candidate.suspect == job.suspect
+                else candidate.limits
+            )
+            for candidate in jobs[: jobs.index(job)]
+            if candidate.status == "pending" and candidate.queue == job.queue
         )
 
     def claim_job(self, token, job):
-        """Start this job, even if it isn't due or its queue is paused. Return the run or None."""
+        """Claim a specific job, even if it isn't due or its queue is paused.
+
+        Return the new run, or None if the job can't start.
+        """
         job = self.jobs.get(job)
         if job is None or job.status != "pending" or self._has_expired(job):
             return None
         if job.awaits_jobs or job.after_group or self._full_limits(job):
             return None
-        return self._start(job, token)
+        return self._start_run(job, token)
 
-    def _ready(self, queues, alone):
-        """Return the jobs that wait only for a worker, in the order of their claims."""
+    def _ready_jobs(self, queues, alone):
+        """Return the jobs that are waiting only for a worker, in claim order."""
         ready = [
             job
             for job in self.jobs.values()
             if job.status == "pending" and job.queue in queues and job.suspect == alone
-            if not self._has_expired(job) and not self._obstacles(job)
+            if not self._has_expired(job) and not self._blocking_causes(job)
         ]
         return sorted(ready, key=lambda job: (queues.index(job.queue), job.claim_order))
 
     def _full_limits(self, job):
+        """Return the job's concurrency and rate limits that have no capacity left."""
+
         def used(key, per):
             if per:
                 return sum(
-                    s[:2] == (key, per) and s[2] + per > self.now for s in self.starts
+                    s[:2] == (key, per) and s[2] + per > self.now
+                    for s in self.rate_usage
                 )
             running = (j for j in self.jobs.values() if j.status == "running")
             holders = (j for j in running if j.lease_ends > self.now)
             return sum((o.key, o.per) == (key, None) for j in holders for o in j.limits)
 
-        return [one for one in job.limits if used(one.key, one.per) >= one.limit]
+        return [
+            limit for limit in job.limits if used(limit.key, limit.per) >= limit.limit
+        ]
 
-    def _start(self, job, token):
+    def _start_run(self, job, token):
+        """Mark the job as running under a new lease, and return the run as (name, claim count)."""
         job.status, job.token, job.claims = "running", token, job.claims + 1
         job.claimed_at, job.lease_ends = self.now, self.now + LEASE
         job.is_first_run, job.has_started = not job.has_started, True
         job.awaits_retry = False
-        self.starts += [(one.key, one.per, self.now) for one in job.limits if one.per]
+        self.rate_usage += [
+            (limit.key, limit.per, self.now) for limit in job.limits if limit.per
+        ]
         self.runs[job.name, job.claims] = token
         return job.name, job.claims
 
-    # --- Running. `run`: (name, claims). Each write needs the run's lease.
+    # --- Running jobs. A `run` is (job name, claim count). A run can only write to its
+    # job while it holds the lease.
 
-    def _leased(self, run):
-        """Return the job if this run may still write to it, else None."""
+    def _get_leased_job(self, run):
+        """Return the run's job if the run still holds its lease, otherwise None.
+
+        The lease counts as lost during its last SAFETY_BUFFER seconds.
+        """
         job = self.jobs.get(run[0])
         if job and job.status == "running" and job.claims == run[1]:
             return job if job.lease_ends - SAFETY_BUFFER > self.now else None
         return None
 
     def renew(self, token):
+        """Extend the leases of the jobs claimed with this token, unless they are already lost."""
+
         def renew(job):
-            if not self._leased((job.name, job.claims)):
+            if not self._get_leased_job((job.name, job.claims)):
                 return "lost"
             job.lease_ends = self.now + LEASE
             return "renewed"
 
-        return _sort([job for job in self.jobs.values() if job.token == token], renew)
+        return _group_by_result(
+            [job for job in self.jobs.values() if job.token == token], renew
+        )
 
     def cancel_requested(self, token):
         jobs = self.jobs.values()
         return {job.name for job in jobs if job.token == token and job.cancel_requested}
 
     def progress(self, run, value):
-        if job := self._leased(run):
+        if job := self._get_leased_job(run):
             job.progress = value
         return job is not None
 
     def record_step(self, run, step):
-        if not (job := self._leased(run)):
-            raise Raises("JobRunAborted")
+        if not (job := self._get_leased_job(run)):
+            raise ExpectedError("JobRunAborted")
         job.steps.add(step)
-        _clear_losses(job)
+        _reset_crash_tracking(job)
 
     def settle(self, outcomes):
-        """Store the outcomes, given as (run, name of the Outcome, value); return the verdicts."""
-        return [self._settle(*one) for one in outcomes]
+        """Record how runs ended, and return "written" or "lost" (lease lost) for each.
+
+        Each item of `outcomes` is (run, name of the Outcome class, value).
+        """
+        return [self._settle(*outcome) for outcome in outcomes]
 
     def _settle(self, run, outcome, value):
         del self.runs[run]
-        if not (job := self._leased(run)):
+        if not (job := self._get_leased_job(run)):
             return "lost"
         job.attempts += outcome in ("Succeeded", "Failed", "RetryLater")
         job.errors += outcome in ("Failed", "RetryLater")
         if outcome == "Succeeded":
             job.result = value
         if outcome in ("RetryLater", "Snoozed"):
-            _clear_losses(job)
+            _reset_crash_tracking(job)
             job.awaits_retry = outcome == "RetryLater"
         if outcome == "Released" and value == "unstarted":
             job.has_started = not job.is_first_run
@@ -691,40 +845,55 @@ class Model:
         }
         delay = value if outcome in ("RetryLater", "Snoozed") else None
         self._end_run(job, status.get(outcome, "pending"), delay)
-        if job.task == "fleeting" and job.status not in UNFINISHED:
-            self._remove_at_once(job)
+        if job.task == "fleeting" and job.status not in UNFINISHED_STATUSES:
+            self._apply_zero_retention(job)
         return "written"
 
-    def _remove_at_once(self, job):
-        """Apply a retention of 0, with the exceptions in retention.md."""
-        is_linked = job.after or any(_follows(one, job) for one in self.jobs.values())
-        is_kept = job.dedup_id if self.vendor == "mysql" else self._in_window(job)
+    def _apply_zero_retention(self, job):
+        """Delete a finished job whose retention is 0, except in the cases listed in
+        retention.md.
+        """
+        is_linked = job.after or any(
+            _follows(other, job) for other in self.jobs.values()
+        )
+        is_kept = (
+            job.dedup_id if self.vendor == "mysql" else self._is_in_dedup_window(job)
+        )
         if not is_linked and not is_kept:
             self._delete(job)
 
     def release(self, token, how):
-        """Release a token's jobs. `how`: "unstarted", "stopped", "died" or "died alone"."""
-        runs = [run for run, its_token in self.runs.items() if its_token == token]
-        jobs = [job for run in runs if (job := self._leased(run))]
+        """Release the jobs claimed with this token, and return their names.
+
+        `how` is the reason: "unstarted" (the task never started), "stopped" (the worker
+        shut down), "died" (the process crashed) or "died alone" (it crashed while
+        running only this job).
+        """
+        runs = [run for run, run_token in self.runs.items() if run_token == token]
+        jobs = [job for run in runs if (job := self._get_leased_job(run))]
         for run in runs:
             del self.runs[run]
         for job in jobs:
             if how == "unstarted":
                 job.has_started = not job.is_first_run
             if how.startswith("died"):
-                self._lose_worker(job, alone=how == "died alone")
+                self._recover_from_lost_worker(job, alone=how == "died alone")
             else:
                 self._end_run(job, "pending")
         return {job.name for job in jobs}
 
-    def _lose_worker(self, job, alone):
+    def _recover_from_lost_worker(self, job, alone):
+        """Record that the job's worker was lost, mark the job as a suspect and end its run."""
         job.errors += 1
         job.recoveries, job.suspect = job.recoveries + 1, True
         job.lost_alone += alone
         self._end_run(job, "pending")
 
     def _end_run(self, job, status, delay=None):
-        """Give the job the status that its run asks for, unless a request comes first."""
+        """End the job's current run and move the job to `status`.
+
+        A request to rerun, cancel or supersede the job can override that status.
+        """
         job.token = job.lease_ends = None
         if job.rerun:
             self._start_round(job)
@@ -741,76 +910,104 @@ class Model:
     # --- Followers and groups (jobs.md)
 
     def check_followers(self):
-        """Unblock or cancel the jobs whose wait is over. Workers and callers do this unasked."""
+        """Unblock or cancel the followers (jobs that wait for other jobs) whose wait is over.
+
+        In the real queue, workers and callers do this automatically.
+        """
         while any([self._check_follower(job) for job in self.jobs.values()]):  # noqa: C419
             pass
 
     def _check_follower(self, job):
-        """Return whether the job was cancelled, which may end other waits."""
+        """Unblock or cancel the job if its wait is over.
+
+        Return True if the job was cancelled, because that may affect its own followers.
+        """
         if job.after_group:
             members = [
-                one for one in self.jobs.values() if one.group == job.after_group
+                member
+                for member in self.jobs.values()
+                if member.group == job.after_group
             ]
-            if not any(one.status in UNFINISHED for one in members):
+            if not any(member.status in UNFINISHED_STATUSES for member in members):
                 job.after_group = None
         if job.awaits_jobs:
-            statuses = {status for _, status in self._predecessors(job)}
-            if job.claims:  # a follower that has run before starts anyway
+            statuses = {status for _, status in self._predecessor_statuses(job)}
+            # A follower that has already run once ignores deleted predecessors.
+            if job.claims:
                 statuses.discard("removed")
             if statuses & {"failed", "cancelled", "removed"} and not job.even_if_failed:
                 self._finish(job, "cancelled")
                 return True
-            job.awaits_jobs = bool(statuses & set(UNFINISHED))
+            job.awaits_jobs = bool(statuses & set(UNFINISHED_STATUSES))
         return False
 
-    def _predecessors(self, job):
-        """Return (name, status) in the order of `after`, the oldest of a group first."""
-        found = []
-        for one in job.after:
-            members = [name for name, other in self.jobs.items() if other.group == one]
-            for name in members if isinstance(one, str) else [one]:
+    def _predecessor_statuses(self, job):
+        """Return (name, status) for each predecessor of the job.
+
+        The order is that of `job.after`, with the members of a group sorted oldest
+        first.
+        """
+        predecessors = []
+        for name_or_group in job.after:
+            members = [
+                name
+                for name, other in self.jobs.items()
+                if other.group == name_or_group
+            ]
+            for name in members if isinstance(name_or_group, str) else [name_or_group]:
                 pair = name, self.jobs[name].status if name in self.jobs else "removed"
-                found += [] if pair in found else [pair]
-            found += [(None, "removed")] * job.removed_members.count(one)
-        return found
+                predecessors += [] if pair in predecessors else [pair]
+            predecessors += [(None, "removed")] * job.removed_members.count(
+                name_or_group
+            )
+        return predecessors
 
     def predecessors(self, run):
-        """Return (name, status, result) of each, as context.predecessors() does."""
-        job, found = self.jobs[run[0]], []
-        for name, status in self._predecessors(job):
+        """Return (name, status, result) for each predecessor, like context.predecessors()."""
+        job, results = self.jobs[run[0]], []
+        for name, status in self._predecessor_statuses(job):
             other = self.jobs.get(name)
-            if status in UNFINISHED:
+            if status in UNFINISHED_STATUSES:
                 if name not in job.after and other.round == 1:
-                    continue  # it joined the group after the follower was unblocked
-                raise Raises("Snooze")
+                    # This job joined the group after the follower was unblocked.
+                    continue
+                raise ExpectedError("Snooze")
             if status == "succeeded" and other.result is None:
-                raise Raises("ResultNotStored")
+                raise ExpectedError("ResultNotStored")
             if status != "succeeded" and not job.even_if_failed:
-                raise Raises(NO_RESULT[status])
-            found.append((name, status, other and other.result))
-        return found
+                raise ExpectedError(RESULT_ERRORS_BY_STATUS[status])
+            results.append((name, status, other and other.result))
+        return results
 
-    def _is_needed(self, job):
-        """Whether a finished job is kept for a follower."""
-        followers = [one for one in self.jobs.values() if _follows(one, job)]
-        is_finished = job.status not in UNFINISHED
-        return is_finished and any(one.status in UNFINISHED for one in followers)
+    def _is_needed_by_follower(self, job):
+        """Return whether a finished job must be kept because a follower of it is unfinished."""
+        followers = [other for other in self.jobs.values() if _follows(other, job)]
+        is_finished = job.status not in UNFINISHED_STATUSES
+        return is_finished and any(
+            other.status in UNFINISHED_STATUSES for other in followers
+        )
 
-    # --- Shared by the verbs
+    # --- Helpers shared by the operations
 
-    def _named(self, names):
+    def _get_jobs(self, names):
         return [job for name, job in self.jobs.items() if name in names]
 
-    def _delete(self, job, is_missed=True):
+    def _delete(self, job, record_removal=True):
+        """Delete the job.
+
+        If `record_removal` is True, followers of the job's group see it as a "removed"
+        predecessor.
+        """
         del self.jobs[job.name]
         for follower in self.jobs.values():
-            if is_missed and job.group in follower.after:
+            if record_removal and job.group in follower.after:
                 follower.removed_members.append(job.group)
 
-    def _in_window(self, job):
+    def _is_in_dedup_window(self, job):
         return bool(job.dedup_id and job.dedup_until and job.dedup_until > self.now)
 
     def _expires_before(self, job, time):
+        """Return whether the job expires at or before `time`. A started job never expires."""
         return (
             not job.has_started
             and job.expires_at is not None
@@ -821,8 +1018,8 @@ class Model:
         is_finished = job.finished_at is not None
         return self._expires_before(job, job.finished_at if is_finished else self.now)
 
-    def _expire(self, jobs):
-        """Cancel the expired ones among these jobs, and return all."""
+    def _cancel_expired(self, jobs):
+        """Cancel the pending jobs in `jobs` that have expired, and return `jobs` unfiltered."""
         for job in jobs:
             if job.status == "pending" and self._has_expired(job):
                 self._finish(job, "cancelled")
@@ -833,6 +1030,7 @@ class Model:
         job.awaits_jobs, job.after_group = False, None
 
     def _start_round(self, job):
+        """Make the job pending again with a fresh set of attempts, for a retry or a rerun."""
         self._reset_round(job)
         job.status, job.run_at = "pending", self.now
         job.arg = job.arg if job.next_arg is None else job.next_arg
@@ -843,45 +1041,54 @@ class Model:
         job.round, job.attempts, job.steps = job.round + 1, 0, set()
         job.result = job.progress = None
         job.awaits_retry = False
-        _clear_losses(job)
+        _reset_crash_tracking(job)
 
 
-def _clear_losses(job):
+def _reset_crash_tracking(job):
     job.recoveries, job.lost_alone, job.suspect = 0, 0, False
 
 
 def _follows(follower, job):
+    """Return whether `follower` waits for `job`, either directly or through its group."""
     return job.name in follower.after or job.group in follower.after
 
 
 def _with_queue_limits(limits, queue, has_no_key):
-    """Return the limits with the queue's: its rate, and its key for a job without one."""
+    """Return `limits` plus the queue's limits.
+
+    The queue's rate limit always applies. Its concurrency limit applies only to a job
+    that has no concurrency key of its own.
+    """
     key = f"queue:{queue}"
     if has_no_key and queue in QUEUE_CONCURRENCY:
         limits = [Limit(key, QUEUE_CONCURRENCY[queue]), *limits]
     return [*limits, Limit(key, *QUEUE_RATE[queue])] if queue in QUEUE_RATE else limits
 
 
-def _derive_again(job, old_arg):
-    """Replace the dedup id and concurrency key that the task derived from the old argument."""
-    if (job.dedup_id or job.released_dedup_id) == DERIVED_ID.format(old_arg):
-        job.dedup_id, job.dedup_hold = DERIVED_ID.format(job.arg), "finished"
+def _update_derived_keys(job, old_arg):
+    """Recompute the dedup id and concurrency key that the task derived from `old_arg`."""
+    if (job.dedup_id or job.released_dedup_id) == DERIVED_DEDUP_ID.format(old_arg):
+        job.dedup_id, job.dedup_hold = DERIVED_DEDUP_ID.format(job.arg), "finished"
         job.released_dedup_id = job.dedup_ttl = job.dedup_until = None
-    old, new = DERIVED_KEY.format(old_arg), Limit(DERIVED_KEY.format(job.arg), 1)
-    job.limits = [new if one.key == old else one for one in job.limits]
+    old, new = (
+        DERIVED_CONCURRENCY_KEY.format(old_arg),
+        Limit(DERIVED_CONCURRENCY_KEY.format(job.arg), 1),
+    )
+    job.limits = [new if limit.key == old else limit for limit in job.limits]
 
 
-def _sort(jobs, verb):
-    """Apply a verb to each job, and return the names by what happened."""
-    done = {}
+def _group_by_result(jobs, operation):
+    """Call `operation` on each job, and return the job names grouped by its result."""
+    names_by_result = {}
     for job in jobs:
-        match verb(job):
+        match operation(job):
             case "conflicts", holder:
-                done.setdefault("conflicts", {})[job.name] = holder
-            case what:
-                done.setdefault(what, set()).add(job.name)
-    return done
+                names_by_result.setdefault("conflicts", {})[job.name] = holder
+            case result:
+                names_by_result.setdefault(result, set()).add(job.name)
+    return names_by_result
 
 
-def _true(**kinds):
-    return {kind for kind, applies in kinds.items() if applies}
+def _truthy_names(**conditions):
+    """Return the names of the keyword arguments whose values are truthy."""
+    return {kind for kind, applies in conditions.items() if applies}

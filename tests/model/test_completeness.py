@@ -1,4 +1,4 @@
-"""The reference model has every verb, option and outcome of the package, and none of its code."""
+"""The reference model covers every operation, option and outcome, and uses no package code."""
 
 import ast
 import dataclasses
@@ -17,16 +17,17 @@ from tests.model import random_calls, reference
 from tests.model.driver import Driver
 from tests.model.reference import Model
 
-pytestmark = pytest.mark.django_db  # instead of the folder's, which empties all tables
+# Overrides this directory's default mark, which flushes all tables after each test.
+pytestmark = pytest.mark.django_db
 
-# What the model has under another name.
-RENAMED = {
+# Maps names in the package to the names that the model uses instead.
+NAMES_IN_MODEL = {
     "start_after_groups": "check_followers",
     "renew_all": "renew",
     "args": "arg",
 }
-# What the model leaves out, and why.
-EXEMPT = {
+# Maps names that the model omits (separated by spaces) to the reason.
+NOT_MODELLED = {
     "pending due running expired finished group of_task counts paused": "only filter or count",
     "call_forgotten prune_slots": "change nothing visible; the driver calls them",
     "start_left_behind": "only for rows that release 0.1.0 has written",
@@ -39,13 +40,15 @@ EXEMPT = {
 }
 
 
-def missing(names, modelled):
-    exempt = {name for names in EXEMPT for name in names.split()}
-    return {name for name in names if RENAMED.get(name, name) not in modelled} - exempt
+def get_unmodelled_names(names, modelled):
+    exempt = {name for names in NOT_MODELLED for name in names.split()}
+    return {
+        name for name in names if NAMES_IN_MODEL.get(name, name) not in modelled
+    } - exempt
 
 
-def verbs_of(cls):
-    """Return the public methods of a class, without the async forms."""
+def get_public_methods(cls):
+    """Return the names of a class's public methods, excluding async methods."""
     return {
         name
         for name, value in vars(cls).items()
@@ -54,16 +57,20 @@ def verbs_of(cls):
     }
 
 
-def words_of(module):
-    """Return the string constants and keywords in a module's code."""
+def get_constants_and_keywords(module):
+    """Return the constants and keyword argument names that occur in a module's source."""
     nodes = list(ast.walk(ast.parse(inspect.getsource(module))))
     return {node.value for node in nodes if isinstance(node, ast.Constant)} | {
         node.arg for node in nodes if isinstance(node, ast.keyword)
     }
 
 
-def parameters_of(*functions):
-    return {name for one in functions for name in inspect.signature(one).parameters}
+def get_parameter_names(*functions):
+    return {
+        name
+        for function in functions
+        for name in inspect.signature(function).parameters
+    }
 
 
 def test_the_model_imports_only_the_standard_library():
@@ -74,40 +81,54 @@ def test_the_model_imports_only_the_standard_library():
             assert node.module in sys.stdlib_module_names
 
 
-def test_every_verb_is_modelled():
-    verbs = verbs_of(JobQuerySet) | verbs_of(type(Queue.objects.all()))
-    assert not missing(verbs, verbs_of(Model))
-    of_one_job = {verb.removeprefix("job_") for verb in verbs_of(Model)}
-    assert not missing(verbs_of(Job), of_one_job)
+def test_every_public_method_is_modelled():
+    methods = get_public_methods(JobQuerySet) | get_public_methods(
+        type(Queue.objects.all())
+    )
+    assert not get_unmodelled_names(methods, get_public_methods(Model))
+    instance_methods = {
+        method.removeprefix("job_") for method in get_public_methods(Model)
+    }
+    assert not get_unmodelled_names(get_public_methods(Job), instance_methods)
 
 
-def test_every_verb_of_the_model_is_drawn_and_driven():
-    verbs = verbs_of(Model) - {"apply"}
-    assert verbs <= verbs_of(Driver)
-    assert verbs == {*random_calls.CALLERS, *random_calls.WORKERS, "check_followers"}
+def test_every_model_operation_is_in_driver_and_random_calls():
+    methods = get_public_methods(Model) - {"apply"}
+    assert methods <= get_public_methods(Driver)
+    assert methods == {
+        *random_calls.CALLER_WEIGHTS,
+        *random_calls.WORKER_WEIGHTS,
+        "check_followers",
+    }
 
 
-def test_every_option_of_a_dispatch_is_modelled_and_drawn():
+def test_every_dispatch_option_is_modelled_and_generated():
     options = {*JobSpec._fields, *(field.name for field in dataclasses.fields(Dedup))}
     options |= {field.name for field in dataclasses.fields(Concurrency)} - {
         "key",
         "limit",
     }
-    modelled = parameters_of(Model._new_job, Model._duplicate) | {"id", "ttl", "until"}
-    assert not missing(options, modelled)
-    assert not missing(options, words_of(random_calls))
+    modelled = get_parameter_names(Model._new_job, Model._apply_duplicate) | {
+        "id",
+        "ttl",
+        "until",
+    }
+    assert not get_unmodelled_names(options, modelled)
+    assert not get_unmodelled_names(options, get_constants_and_keywords(random_calls))
 
 
-def test_every_option_of_a_change_is_drawn():
-    options = parameters_of(JobQuerySet.change) - {"self"}
-    assert not missing(options, random_calls.CHANGES)
+def test_every_change_option_is_generated():
+    options = get_parameter_names(JobQuerySet.change) - {"self"}
+    assert not get_unmodelled_names(options, random_calls.CHANGE_VALUES)
 
 
-def test_every_outcome_is_modelled_and_drawn():
+def test_every_outcome_is_modelled_and_generated():
     names = {outcome.__name__ for outcome in typing.get_args(Outcome)}
-    assert not missing(names, words_of(reference))
-    assert names == set(random_calls.OUTCOMES)
+    assert not get_unmodelled_names(names, get_constants_and_keywords(reference))
+    assert names == set(random_calls.OUTCOME_VALUES)
 
 
 def test_every_cause_is_modelled():
-    assert not missing({kind.value for kind in Kind}, words_of(reference))
+    assert not get_unmodelled_names(
+        {kind.value for kind in Kind}, get_constants_and_keywords(reference)
+    )

@@ -1,6 +1,8 @@
-"""Fixed calls for the reference model and the real queue. Most are from failures of the machine.
+"""Fixed call sequences for the reference model and the real queue.
 
-Each step compares the two. The assertions state the right answer, so the model can't drift either.
+Most come from failures of test_machine.py. Each step compares the model with the queue.
+The assertions also state the expected results, so that the two can't become wrong
+together.
 """
 
 import pytest
@@ -9,7 +11,7 @@ from tests.model import shrinking
 from tests.model.comparison import Comparison
 from tests.model.reference import Model, call
 
-KEY = [("k", 1)]
+CONCURRENCY = [("k", 1)]
 CLAIM = call("claim", token=1, queues=["default"])
 
 
@@ -18,7 +20,7 @@ def step():
     return Comparison().step
 
 
-def test_life_of_a_job(step):
+def test_job_lifecycle(step):
     assert step(call("dispatch", name=1, dedup={"id": "a"})) == (1, "added")
     assert step(call("dispatch", name=2, after=[1])) == (2, "added")
     assert step(call("claim", token=1, queues=["default"], limit=5)) == {(1, 1)}
@@ -53,7 +55,7 @@ def test_replace_within_a_batch(step):
     assert step(call("dispatch_many", specs=specs)) == [(1, "added"), (1, "replaced")]
 
 
-def test_job_delayed_in_a_new_round_awaits_no_retry(step):
+def test_job_delayed_after_manual_retry_is_reported_as_due_later(step):
     step(call("dispatch", name=1))
     step(CLAIM)
     step(call("settle", outcomes=[((1, 1), "Failed", None)]))
@@ -63,28 +65,28 @@ def test_job_delayed_in_a_new_round_awaits_no_retry(step):
 
 
 def test_retry_after_supersede_in_a_transaction(step):
-    step(call("dispatch", name=1, concurrency=KEY))
-    supersede = call("dispatch", name=2, concurrency=KEY, supersedes=True)
+    step(call("dispatch", name=1, concurrency=CONCURRENCY))
+    supersede = call("dispatch", name=2, concurrency=CONCURRENCY, supersedes=True)
     step(call("atomic", calls=[supersede, call("retry", jobs=[1])]))
     assert step(call("job_wait", job=1)) == ("raises", "WaitTimeout")
 
 
-def test_why_of_a_job_that_was_rolled_back(step):
+def test_why_reports_rolled_back_job_as_gone(step):
     step(call("atomic", calls=[call("dispatch", name=1)], commit=False))
-    step(call("dispatch", name=2))  # on SQLite it gets the same id
+    step(call("dispatch", name=2))  # On SQLite, this job reuses the id.
     assert step(call("why", job=1)) == {"gone"}
 
 
 def test_rerun_request_clears_the_superseded_mark(step):
-    step(call("dispatch", name=1, dedup={"id": "a"}, concurrency=KEY))
+    step(call("dispatch", name=1, dedup={"id": "a"}, concurrency=CONCURRENCY))
     step(CLAIM)
-    step(call("dispatch", name=2, concurrency=KEY, supersedes=True))
+    step(call("dispatch", name=2, concurrency=CONCURRENCY, supersedes=True))
     assert step(call("why", job=1)) == {"running", "superseded"}
     step(call("dispatch", name=3, dedup={"id": "a", "rerun": True}))
     assert step(call("why", job=1)) == {"running"}
 
 
-def test_batch_of_groups_that_wait_for_each_other(step):
+def test_batch_with_circular_group_dependency_is_rejected(step):
     specs = [
         {"name": 1, "group": "g", "after_group": "h"},
         {"name": 2, "group": "h", "after_group": "g"},
@@ -92,7 +94,7 @@ def test_batch_of_groups_that_wait_for_each_other(step):
     assert step(call("dispatch_many", specs=specs)) == ("raises", "ValueError")
 
 
-def test_one_claim_takes_jobs_without_a_rate_together(step):
+def test_claim_batches_jobs_without_a_rate_limit(step):
     step(call("dispatch", name=1))
     step(call("dispatch", name=2, rate=[("r", 1, 930)]))
     step(call("dispatch", name=3))
@@ -101,7 +103,7 @@ def test_one_claim_takes_jobs_without_a_rate_together(step):
     assert step(call("claim", token=2, queues=["default"])) == {(2, 1)}
 
 
-def test_replace_sets_the_expiry_of_a_job_that_was_released_unstarted(step):
+def test_replace_sets_expiry_of_job_released_unstarted(step):
     step(call("dispatch", name=1, dedup={"id": "a"}))
     step(CLAIM)
     step(call("release", token=1, how="unstarted"))
@@ -110,7 +112,7 @@ def test_replace_sets_the_expiry_of_a_job_that_was_released_unstarted(step):
     assert step(call("claim", token=2, queues=["default"])) == set()
 
 
-def test_duplicate_extends_the_expiry_of_a_job_that_was_claimed_just_in_time(step):
+def test_duplicate_extends_expiry_of_job_claimed_just_before_expiry(step):
     step(call("dispatch", name=1, dedup={"id": "a"}, expires=65))
     step(CLAIM)
     step(call("dispatch", name=2, dedup={"id": "a"}, expires=930))
@@ -118,7 +120,7 @@ def test_duplicate_extends_the_expiry_of_a_job_that_was_claimed_just_in_time(ste
     assert step(call("claim", token=2, queues=["default"])) == {(1, 2)}
 
 
-def test_queues_that_share_a_rate_have_no_order(step):
+def test_queues_sharing_a_rate_limit_are_claimed_in_any_order(step):
     rate = [("r", 1, 330)]
     for name in (1, 2, 3):
         step(call("dispatch", name=name, rate=rate))
@@ -130,8 +132,8 @@ def test_queues_that_share_a_rate_have_no_order(step):
     assert started in ({(3, 1)}, {(4, 1)})
 
 
-def test_a_claim_starts_with_the_kind_of_job_that_has_waited_longest(step):
-    """Job 2 has no room, so the claim takes the next job with a rate, which overtakes job 3."""
+def test_claim_starts_with_longest_waiting_job_category(step):
+    """Job 2 is blocked by its rate, so the next rate-limited job is claimed ahead of job 3."""
     for name in (1, 2):
         step(call("dispatch", name=name, rate=[("r", 1, 930)]))
     step(CLAIM)
@@ -140,7 +142,7 @@ def test_a_claim_starts_with_the_kind_of_job_that_has_waited_longest(step):
     assert step(call("claim", token=2, queues=["default"])) == {(4, 1)}
 
 
-def test_a_disagreement_is_found_and_shrunk(monkeypatch):
+def test_model_mismatch_is_detected_and_shrunk(monkeypatch):
     monkeypatch.setattr(Model, "run_now", Model.cancel)
     specs = [{"name": 2, "priority": 1}, {"name": 3, "delay": 930, "group": "g"}]
     calls = [
@@ -149,5 +151,8 @@ def test_a_disagreement_is_found_and_shrunk(monkeypatch):
         call("run_now", jobs=[3]),
     ]
     error = shrinking.shrink(calls)
-    assert [one.verb for one in error.calls] == ["dispatch", "run_now"]
+    assert [shrunk_call.operation for shrunk_call in error.calls] == [
+        "dispatch",
+        "run_now",
+    ]
     assert error.calls[0].arguments == {"name": 3}

@@ -1,8 +1,9 @@
-"""Two calls from two connections end as one of their orders would, or in a documented way.
+"""Two concurrent calls behave as if they ran sequentially, apart from the documented races.
 
-The usual run has the scenes that matter most, and a few stops of a few random scenes. With a
-higher DEPTH it has every scene, and every stop of more random ones. A failure prints its scene:
-keep it in FOUND of scenes.py.
+By default, only the most important scenarios and a few interleavings of a few random
+scenarios run. With a higher DEPTH, every scenario runs, as does every pause point of
+more random scenarios. A failure prints its scenario, which should be added to
+REGRESSION_SCENARIOS in scenes.py.
 """
 
 import random
@@ -12,14 +13,14 @@ from pathlib import Path
 import pytest
 
 from django_leasequeue.models import Job
-from tests.model.documented_races import Way
+from tests.model.documented_races import DocumentedRace
 from tests.model.driver import Driver
-from tests.model.pairs import Disagreement, Race, random_scene, two_actors
-from tests.model.scenes import FOUND, SCENES
+from tests.model.pairs import ModelMismatch, ScenarioRunner, random_scenario, two_actors
+from tests.model.scenes import REGRESSION_SCENARIOS, SCENARIOS
 from tests.support.helpers import DEPTH
 
 DOCS = Path(__file__).parents[2] / "docs"
-USUAL = [
+DEFAULT_SCENARIOS = [
     "dedup-free-replace-replace",
     "dedup-pending-replace-postpone-atomic",
     "dedup-pending-replace-cancel",
@@ -45,38 +46,38 @@ def actors():
         yield both
 
 
-def stop_each_call(actors, scene):
-    race = Race(actors, scene)
-    race.stop_at_each_statement()
-    race.swap()
-    race.stop_at_each_statement()
+def check_all_pause_points(actors, scenario):
+    runner = ScenarioRunner(actors, scenario)
+    runner.pause_at_each_statement()
+    runner.swap()
+    runner.pause_at_each_statement()
 
 
-@pytest.mark.parametrize("name", USUAL if DEPTH == 1 else SCENES)
-def test_scene(actors, name):
-    stop_each_call(actors, SCENES[name])
+@pytest.mark.parametrize("name", DEFAULT_SCENARIOS if DEPTH == 1 else SCENARIOS)
+def test_scenario(actors, name):
+    check_all_pause_points(actors, SCENARIOS[name])
 
 
-@pytest.mark.parametrize("name", FOUND)
-def test_scene_that_once_failed(actors, name):
-    stop_each_call(actors, FOUND[name])
+@pytest.mark.parametrize("name", REGRESSION_SCENARIOS)
+def test_regression_scenario(actors, name):
+    check_all_pause_points(actors, REGRESSION_SCENARIOS[name])
 
 
 @pytest.mark.parametrize("seed", [2] if DEPTH == 1 else range(20 * DEPTH))
-def test_random_scene(actors, seed):
-    stop_each_call(actors, random_scene(random.Random(seed)))
+def test_random_scenario(actors, seed):
+    check_all_pause_points(actors, random_scenario(random.Random(seed)))
 
 
 @pytest.mark.parametrize("seed", range(1000, 1002 if DEPTH == 1 else 1000 + 15 * DEPTH))
-def test_random_scene_with_both_calls_stopped(actors, seed):
-    choices = random.Random(seed)
-    race = Race(actors, random_scene(choices))
+def test_random_scenario_with_both_calls_paused(actors, seed):
+    rng = random.Random(seed)
+    runner = ScenarioRunner(actors, random_scenario(rng))
     for _ in range(4):
-        race.run([choices.randint(1, 10), choices.randint(1, 10)])
-        race.swap()
+        runner.run([rng.randint(1, 10), rng.randint(1, 10)])
+        runner.swap()
 
 
-def test_a_write_without_a_guard_is_found(actors, monkeypatch):
+def test_unguarded_write_is_detected(actors, monkeypatch):
     def remove(self, jobs):
         if Job.objects.filter(status="running").exists():
             return {"running": set(jobs)}
@@ -84,12 +85,12 @@ def test_a_write_without_a_guard_is_found(actors, monkeypatch):
         return {"removed": set(jobs)}
 
     monkeypatch.setattr(Driver, "remove", remove)
-    with pytest.raises(Disagreement, match=r"\[\{'removed': \{1\}\}, \{\(1, 1\)\}\]"):
-        stop_each_call(actors, SCENES["actions-pending-remove-claim"])
+    with pytest.raises(ModelMismatch, match=r"\[\{'removed': \{1\}\}, \{\(1, 1\)\}\]"):
+        check_all_pause_points(actors, SCENARIOS["actions-pending-remove-claim"])
 
 
-@pytest.mark.parametrize("way", Way)
-def test_each_exception_names_its_section_of_the_docs(way):
-    page, anchor = way.value[0].split("#")
+@pytest.mark.parametrize("documented_race", DocumentedRace)
+def test_each_documented_race_links_to_existing_docs_section(documented_race):
+    page, anchor = documented_race.value[0].split("#")
     headings = re.findall(r"^#+ (.*)", (DOCS / page).read_text(), re.MULTILINE)
     assert anchor in [heading.lower().replace(" ", "-") for heading in headings]

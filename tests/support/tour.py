@@ -11,7 +11,7 @@ from django.db import transaction
 from django_leasequeue import Dedup, Rate, chain, every, task
 from django_leasequeue.models import Job, Queue, Schedule
 from django_leasequeue.testing import run_jobs
-from tests.admin.actions import fields
+from tests.admin.actions import hidden_fields
 
 ADMIN = "/admin/leasequeue"
 
@@ -112,7 +112,7 @@ def use_the_admin(client):
     for page in [*pages, "queue/", "schedule/", "worker/"]:
         assert client.get(f"{ADMIN}/{page}").status_code == 200, page
     url = f"{ADMIN}/job/{job.pk}/cancel/"
-    client.post(url, fields(client.get(url).text))
+    client.post(url, hidden_fields(client.get(url).text))
     job.refresh_from_db()
     assert job.status == "cancelled"
 

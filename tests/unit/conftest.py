@@ -1,4 +1,4 @@
-"""What the units share: properties without a time limit, and one build of the package."""
+"""Shared setup for unit tests: a Hypothesis profile and a build of the package."""
 
 import subprocess
 import sys
@@ -8,7 +8,7 @@ from hypothesis import HealthCheck, settings
 
 from tests.support.processes import ROOT
 
-# The machine may be busy.
+# Disable Hypothesis's timing checks, which fail spuriously on a busy machine.
 settings.register_profile(
     "unhurried", deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
@@ -16,11 +16,11 @@ settings.load_profile("unhurried")
 
 
 @pytest.fixture(scope="session")
-def built(tmp_path_factory):
-    """A folder with the sdist, and the wheel that was built from it, as for a release."""
-    folder = tmp_path_factory.mktemp("dist")
-    # Without isolation: the build backend is one of the dev requirements.
-    command = [sys.executable, "-m", "build", "--no-isolation", "--outdir", folder]
+def dist_dir(tmp_path_factory):
+    """Build the sdist and, from it, the wheel, as for a release. Return their directory."""
+    directory = tmp_path_factory.mktemp("dist")
+    # An isolated build isn't needed: the build backend is a development requirement.
+    command = [sys.executable, "-m", "build", "--no-isolation", "--outdir", directory]
     process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert process.returncode == 0, process.stdout + process.stderr
-    return folder
+    return directory

@@ -1,4 +1,4 @@
-"""management.arguments: repeated options, empty values and keywords, in every command."""
+"""Tests for repeated options, empty values and keywords in all management commands."""
 
 import argparse
 
@@ -19,27 +19,31 @@ from django_leasequeue.management.commands.runjobs import worker_options
 COMMANDS = find_commands(f"{apps.get_app_config('leasequeue').path}/management")
 
 
-def parser_of(command):
+def get_parser(command):
     return load_command_class("django_leasequeue", command).create_parser("", command)
 
 
-def options_of(parser):
+def options_with_values(parser):
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for subparser in action.choices.values():
-                yield from options_of(subparser)
+                yield from options_with_values(subparser)
         elif action.option_strings and action.nargs != 0:
             yield action
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_no_option_keeps_only_its_last_value(command):
-    forgetful = {
+def test_no_option_silently_keeps_only_its_last_value(command):
+    last_value_wins = {
         action.dest
-        for action in options_of(parser_of(command))
+        for action in options_with_values(get_parser(command))
         if not isinstance(action, StoreOnce | argparse._AppendAction)
     }
-    assert forgetful == {"verbosity", "settings", "pythonpath"}  # Django's own
+    assert last_value_wins == {
+        "verbosity",
+        "settings",
+        "pythonpath",
+    }  # Django's options
 
 
 @pytest.mark.parametrize(
@@ -68,12 +72,12 @@ def test_usage_errors(command, message):
 
 
 def test_an_option_may_be_repeated_with_the_same_value():
-    assert parser_of("runjobs").parse_args(["--job=2"] * 2).job == 2
+    assert get_parser("runjobs").parse_args(["--job=2"] * 2).job == 2
 
 
-def test_the_last_number_of_a_worker_wins_with_a_warning(capsys):
+def test_last_repeated_worker_option_wins_with_a_warning(capsys):
     """A script with `runjobs --threads=4 "$@"` must still start its worker."""
-    assert parser_of("runjobs").parse_args(["--threads=4", "--threads=8"]).threads == 8
+    assert get_parser("runjobs").parse_args(["--threads=4", "--threads=8"]).threads == 8
     assert capsys.readouterr().err == "--threads is given twice. Using 8, not 4.\n"
 
 
@@ -82,21 +86,21 @@ def test_the_last_number_of_a_worker_wins_with_a_warning(capsys):
     st.lists(st.text("abé-: ", max_size=3), min_size=1, max_size=5),
     st.lists(st.booleans(), min_size=5, max_size=5),
 )
-def test_commas_and_repetitions_name_the_same_queues(texts, repeats):
+def test_comma_separated_and_repeated_queue_options_are_equivalent(texts, repeats):
     names = [f"q{text}{number}" for number, text in enumerate(texts)]
 
     def selection(flag):
-        words = [f"{flag}={names[0]}"]
+        argv = [f"{flag}={names[0]}"]
         for name, repeat in zip(names[1:], repeats, strict=False):
-            words += [f"{flag}={name}" if repeat else f"{words.pop()}, {name}"]
-        return worker_options(vars(parser_of("runjobs").parse_args(words))).selection
+            argv += [f"{flag}={name}" if repeat else f"{argv.pop()}, {name}"]
+        return worker_options(vars(get_parser("runjobs").parse_args(argv))).selection
 
     assert selection("--queues").queues == tuple(names)
     assert selection("--exclude").exclude == set(names)
 
 
 def test_queues_may_be_a_list_in_call_command():
-    arguments = vars(parser_of("runjobs").parse_args([])) | {"queues": ["a", "b"]}
+    arguments = vars(get_parser("runjobs").parse_args([])) | {"queues": ["a", "b"]}
     assert worker_options(arguments).selection.queues == ("a", "b")
 
 
@@ -104,6 +108,6 @@ def test_queues_may_be_a_list_in_call_command():
     ("command", "keyword"),
     [("jobs delete 1", "yes"), ("prunejobs", "dry_run"), ("runjobs", "drain")],
 )
-def test_a_string_is_no_flag_in_call_command(command, keyword):
+def test_call_command_rejects_a_string_for_a_flag(command, keyword):
     with pytest.raises(CommandError, match=f"{keyword} must be True or False"):
         call_command(*command.split(), **{keyword: "False"})

@@ -1,4 +1,4 @@
-"""Waits between attempts: their bounds, their growth, and what a callable may do."""
+"""Tests for delays between attempts: bounds, growth and custom backoff functions."""
 
 from datetime import timedelta
 
@@ -23,7 +23,7 @@ waits = st.floats(0.001, 10_000) | st.timedeltas(
 )
 
 
-def in_seconds(duration):
+def to_seconds(duration):
     if isinstance(duration, timedelta):
         return duration.total_seconds()
     return duration
@@ -32,43 +32,43 @@ def in_seconds(duration):
 @pytest.mark.parametrize("jitter", [0, 0.25, 1])
 @pytest.mark.parametrize("factor", [2, 5, 2.5, 10**400])
 @pytest.mark.parametrize("attempt", [16, 47, 1_100, 100_000])
-def test_case_142_backoff_never_overflows(attempt, factor, jitter):
-    """However large the power, the wait is the cap, less its jitter."""
+def test_exponential_never_overflows(attempt, factor, jitter):
+    """However large the exponent is, the delay is `max` minus the jitter."""
     backoff = Exponential(base=1, factor=factor, max=300, jitter=jitter)
     assert timedelta(seconds=300 * (1 - jitter)) <= delay_after(backoff, attempt)
     assert delay_after(backoff, attempt) <= timedelta(seconds=300)
 
 
 @pytest.mark.parametrize("attempt", [16, 47, 1_100, 100_000])
-def test_case_142_a_callable_without_a_cap_is_cut(attempt):
-    """A callable that grows without bound gives a century, not an overflow."""
+def test_unbounded_callable_is_capped(attempt):
+    """The delay from an unbounded function is capped at a century and doesn't overflow."""
     wait = delay_after(lambda number: 5**number, attempt)
     assert wait == timedelta(seconds=min(5**attempt, int(LONGEST)))
 
 
 @given(base=waits, factor=st.floats(1, 1e300), attempt=attempts, jitter=jitters)
 def test_exponential_stays_in_its_bounds(base, factor, attempt, jitter):
-    """No wait is above max or negative, whatever the numbers."""
-    longest = in_seconds(base) * 50
-    backoff = Exponential(base, factor, max=longest, jitter=jitter)
-    assert timedelta(0) <= delay_after(backoff, attempt) <= timedelta(seconds=longest)
+    """The delay is never negative or greater than `max`."""
+    max_delay = to_seconds(base) * 50
+    backoff = Exponential(base, factor, max=max_delay, jitter=jitter)
+    assert timedelta(0) <= delay_after(backoff, attempt) <= timedelta(seconds=max_delay)
 
 
 @given(base=waits, step=st.none() | waits, attempt=attempts, jitter=jitters)
 def test_linear_stays_in_its_bounds(base, step, attempt, jitter):
-    """No wait is above max or negative, whatever the numbers."""
-    longest = in_seconds(base) * 50
-    backoff = Linear(base, step, max=longest, jitter=jitter)
-    assert timedelta(0) <= delay_after(backoff, attempt) <= timedelta(seconds=longest)
+    """The delay is never negative or greater than `max`."""
+    max_delay = to_seconds(base) * 50
+    backoff = Linear(base, step, max=max_delay, jitter=jitter)
+    assert timedelta(0) <= delay_after(backoff, attempt) <= timedelta(seconds=max_delay)
 
 
 @given(delay=waits, attempt=attempts, jitter=jitters)
 def test_fixed_stays_in_its_bounds(delay, attempt, jitter):
-    """Jitter only shortens, by its share at most."""
-    longest = timedelta(seconds=in_seconds(delay))
+    """Jitter only shortens the delay, by at most the given fraction."""
+    max_delay = timedelta(seconds=to_seconds(delay))
     wait = delay_after(Fixed(delay, jitter), attempt)
-    shortest = longest * (1 - jitter) - timedelta(microseconds=1)
-    assert shortest <= wait <= longest
+    min_delay = max_delay * (1 - jitter) - timedelta(microseconds=1)
+    assert min_delay <= wait <= max_delay
 
 
 @given(base=waits, factor=st.floats(1, 10), attempt=st.integers(1, 1_000))
@@ -79,28 +79,27 @@ def test_exponential_never_shrinks(base, factor, attempt):
 
 
 def test_exponential_doubles_up_to_its_cap():
-    """The first wait is base, each next one factor times as long, the last ones max."""
+    """The delay starts at `base` and is multiplied by `factor` until it reaches `max`."""
     backoff = Exponential(base=timedelta(seconds=1), factor=2, max=5, jitter=0)
     waits = [delay_after(backoff, attempt).total_seconds() for attempt in (1, 2, 3, 4)]
     assert waits == [1, 2, 4, 5]
 
 
 def test_linear_grows_by_its_step():
-    """The first wait is base, each next one a step longer; a step is base long."""
+    """The delay starts at `base` and grows by `step`, which defaults to `base`."""
     backoff = Linear(10, timedelta(seconds=5), max=22, jitter=0)
     waits = [delay_after(backoff, attempt).total_seconds() for attempt in (1, 2, 3, 4)]
     assert waits == [10, 15, 20, 22]
     assert delay_after(Linear(10, jitter=0), 3) == timedelta(seconds=30)
 
 
-def test_fixed_has_no_jitter_unless_asked():
-    """A fixed wait is exact by default."""
+def test_fixed_has_no_jitter_by_default():
     assert delay_after(Fixed(7), 1) == delay_after(Fixed(7), 9) == timedelta(seconds=7)
     assert delay_after(Fixed(0), 1) == timedelta(0)
 
 
 def test_jitter_spreads_jobs_at_the_cap():
-    """Jobs that have reached max do not all come back at one instant."""
+    """Jobs whose delay has reached `max` aren't all retried at the same moment."""
     seen = {delay_after(Exponential(max=100, jitter=0.5), 90) for _ in range(50)}
     assert len(seen) > 10
     assert max(seen) <= timedelta(seconds=100)
@@ -108,17 +107,17 @@ def test_jitter_spreads_jobs_at_the_cap():
 
 @pytest.mark.parametrize("wait", [90, 90.0, timedelta(seconds=90)])
 def test_a_callable_may_return_seconds_or_a_timedelta(wait):
-    """A callable gets the number of the attempt; its answer is taken as it is."""
-    asked = []
-    assert delay_after(lambda number: asked.append(number) or wait, 4) == timedelta(
-        seconds=90
-    )
-    assert asked == [4]
+    """The function receives the attempt number, and its result is used unchanged."""
+    attempt_numbers = []
+    assert delay_after(
+        lambda number: attempt_numbers.append(number) or wait, 4
+    ) == timedelta(seconds=90)
+    assert attempt_numbers == [4]
 
 
 @pytest.mark.parametrize("wait", [10**400, 1e300, timedelta.max])
-def test_a_callable_with_an_endless_wait_gives_a_century(wait):
-    """What no database could store is cut to the longest wait there is."""
+def test_huge_delay_from_callable_is_capped_at_a_century(wait):
+    """A delay too large for a database is reduced to the maximum duration."""
     assert delay_after(lambda number: wait, 1) == timedelta(seconds=LONGEST)
 
 
@@ -126,8 +125,8 @@ def test_a_callable_with_an_endless_wait_gives_a_century(wait):
     "wait",
     [None, "5", True, -1, -0.5, timedelta(seconds=-1), float("nan"), float("inf"), [1]],
 )
-def test_a_callable_that_returns_rubbish_is_told(wait):
-    """The error names the function, the attempt and what is wrong."""
+def test_callable_returning_invalid_delay_raises_broken_backoff(wait):
+    """The error message names the function, the attempt and the problem."""
 
     def strange(attempt):
         return wait
@@ -138,8 +137,8 @@ def test_a_callable_that_returns_rubbish_is_told(wait):
         delay_after(strange, 2)
 
 
-def test_a_callable_that_raises_is_told():
-    """The error keeps the cause and its facts."""
+def test_callable_that_raises_is_reported_as_broken_backoff():
+    """BrokenBackoff keeps the backoff, the attempt number and the original exception."""
 
     def strange(attempt):
         return 1 / 0
@@ -150,8 +149,8 @@ def test_a_callable_that_raises_is_told():
     assert isinstance(caught.value.__cause__, ZeroDivisionError)
 
 
-def test_an_async_callable_is_told():
-    """A coroutine is no wait, and it is closed so that Python does not warn."""
+def test_async_callable_raises_broken_backoff():
+    """The returned coroutine is closed to avoid a "never awaited" warning."""
 
     class Later:
         async def __call__(self, attempt):
@@ -165,7 +164,6 @@ def test_an_async_callable_is_told():
 
 @pytest.mark.parametrize("attempt", [0, -1])
 def test_attempts_are_counted_from_one(attempt):
-    """There is no wait after an attempt that never was."""
     with pytest.raises(ValueError, match="numbered from 1"):
         delay_after(Fixed(1), attempt)
 
@@ -191,8 +189,7 @@ def test_attempts_are_counted_from_one(attempt):
         (lambda: Fixed(1, jitter=-1), ValueError, "jitter must be at least 0"),
     ],
 )
-def test_wrong_numbers_are_refused_at_once(make, error, message):
-    """A backoff that could not work is refused where it is written."""
+def test_invalid_arguments_are_rejected_by_the_constructor(make, error, message):
     with pytest.raises(error, match=message):
         make()
 
@@ -213,6 +210,6 @@ async def async_backoff(attempt):
         (async_backoff, "must be a synchronous function, not an async one"),
     ],
 )
-def test_problem_with_says_what_is_no_backoff(backoff, why):
-    """A class, a bare number and an async function are told apart."""
+def test_invalid_backoff_is_explained(backoff, why):
+    """A class, a plain number and an async function each get a specific message."""
     assert problem_with(backoff) == why

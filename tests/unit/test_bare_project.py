@@ -1,4 +1,7 @@
-"""The wheel in a project that has nothing of this folder: a fresh one, and the example."""
+"""Tests for the installed wheel in a new project and in the example project.
+
+Neither project can import anything from the source tree.
+"""
 
 import os
 import shutil
@@ -31,8 +34,8 @@ STORAGES = {
 }
 DEBUG = False
 """
-# Stands for all that a project does there, such as to set up tracing or its settings.
-MANAGE = """
+# Represents setup code in a project's manage.py, such as configuring tracing or settings.
+MANAGE_PY_PREFIX = """
 import jobs
 jobs.is_set_up = True
 """
@@ -44,7 +47,7 @@ from jobs import is_set_up
 def add(a, b):
     return a + b
 """
-PREPARE = """
+PREPARE_SCRIPT = """
 from django.core.management import call_command
 import django_leasequeue
 from jobs.tasks import add
@@ -56,8 +59,8 @@ call_command("makemigrations", check=True)
 call_command("collectstatic", interactive=False, verbosity=0)
 add.dispatch(1, 2)
 """
-# Each page of the admin that its first page leads to, and that of the job that has run.
-LOOK = """
+# Requests each admin page linked from the index, and the page of the finished job.
+CHECK_ADMIN_SCRIPT = """
 import re
 from django.contrib.auth.models import User
 from django.test import Client
@@ -79,30 +82,37 @@ for page in sorted({*pages, f"/admin/leasequeue/job/{job.pk}/change/"}):
 
 
 @pytest.fixture(scope="module")
-def python(built, tmp_path_factory):
-    """The Python of an environment with the wheel and what it needs, without our source."""
-    folder = tmp_path_factory.mktemp("environment")
-    create = [sys.executable, "-m", "venv", "--without-pip", folder]
+def python(dist_dir, tmp_path_factory):
+    """Return the interpreter of a virtualenv with only the wheel and its dependencies."""
+    directory = tmp_path_factory.mktemp("environment")
+    create = [sys.executable, "-m", "venv", "--without-pip", directory]
     subprocess.run(create, check=True)
-    [packages] = folder.glob("lib/python*/site-packages")
-    # Dependencies are those of the tests. A folder that such a file adds has its own such
-    # files ignored, so that no editable installation is among them.
+    [packages] = directory.glob("lib/python*/site-packages")
+    # Reuse the test environment's dependencies. Python ignores .pth files in a
+    # directory that was itself added by a .pth file, so editable installs aren't picked
+    # up.
     (packages / "tests.pth").write_text(sysconfig.get_path("purelib"))
-    wheel = next(built.glob("*.whl"))
+    wheel = next(dist_dir.glob("*.whl"))
     install = ["install", "--quiet", "--no-deps", "--no-index", "--no-compile"]
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", *install]
     subprocess.run([*pip, "--target", packages, wheel], check=True)
-    return folder / "bin" / "python"
+    return directory / "bin" / "python"
 
 
 @pytest.fixture
 def run(python, tmp_path):
-    """Run Python in the project's folder; return what it printed."""
-    ours = ("PYTHONPATH", "DJANGO_SETTINGS_MODULE", "COVERAGE_PROCESS_CONFIG")
-    environment = {name: os.environ[name] for name in os.environ if name not in ours}
+    """Return a function that runs Python in the project directory and returns its output."""
+    excluded_variables = (
+        "PYTHONPATH",
+        "DJANGO_SETTINGS_MODULE",
+        "COVERAGE_PROCESS_CONFIG",
+    )
+    environment = {
+        name: os.environ[name] for name in os.environ if name not in excluded_variables
+    }
 
     def run(*arguments, cwd=tmp_path):
-        done = subprocess.run(
+        process = subprocess.run(
             [python, "-W", "error", *arguments],
             cwd=cwd,
             env=environment,
@@ -112,16 +122,16 @@ def run(python, tmp_path):
             text=True,
             timeout=4 * DEADLINE,
         )
-        assert done.returncode == 0, done.stdout
-        return done.stdout
+        assert process.returncode == 0, process.stdout
+        return process.stdout
 
     return run
 
 
-def test_a_fresh_project(run, python, tmp_path):
-    """Migrate, check, collect files, dispatch, run the job by a worker, look at the admin.
+def test_wheel_works_in_a_new_project(run, python, tmp_path):
+    """Migrate, check, collect static files, dispatch and run a job, and open the admin.
 
-    Takes some seconds, since that is three commands, one of them a worker.
+    This takes a few seconds because it runs three commands, including a worker.
     """
     call_command("startproject", "bare", tmp_path)
     with (tmp_path / "bare" / "settings.py").open("a") as settings:
@@ -130,25 +140,27 @@ def test_a_fresh_project(run, python, tmp_path):
     (tmp_path / "jobs" / "__init__.py").touch()
     (tmp_path / "jobs" / "tasks.py").write_text(textwrap.dedent(TASKS))
     manage = tmp_path / "manage.py"
-    manage.write_text(MANAGE + manage.read_text())
-    told = run("manage.py", "shell", "-c", PREPARE)
-    where = next(line for line in told.splitlines() if line.endswith("__init__.py"))
-    assert Path(where).is_relative_to(python.parent.parent)
-    assert not Path(where).is_relative_to(ROOT)
-    # Started as by cron, in a folder whose files are of no interest.
+    manage.write_text(MANAGE_PY_PREFIX + manage.read_text())
+    output = run("manage.py", "shell", "-c", PREPARE_SCRIPT)
+    package_path = next(
+        line for line in output.splitlines() if line.endswith("__init__.py")
+    )
+    assert Path(package_path).is_relative_to(python.parent.parent)
+    assert not Path(package_path).is_relative_to(ROOT)
+    # Start the worker from an unrelated directory, as cron does. The Python files in
+    # that directory must not be imported.
     home = tmp_path / "home"
     home.mkdir()
     for name in ("random", "token", "calendar"):
         (home / f"{name}.py").write_text("raise SystemExit('This is no module.')")
     run(manage, "runjobs", "--drain", cwd=home)
-    pages = run("manage.py", "shell", "-c", LOOK)
-    # A style sheet by the name that tells what is in it.
+    pages = run("manage.py", "shell", "-c", CHECK_ADMIN_SCRIPT)
+    # The pages link to the stylesheet by its hashed file name.
     assert "leasequeue/admin." in pages
 
 
 @pytest.mark.slow
-def test_the_example_project(run, tmp_path):
-    """Its own tests pass, by the package as it is installed."""
+def test_example_project_tests_pass_with_the_wheel(run, tmp_path):
     shutil.copytree(
         ROOT / "example_project",
         tmp_path,

@@ -1,4 +1,4 @@
-"""worker.call_queue: calls made in order by another thread, with bounded memory and waits."""
+"""Tests for CallQueue: ordered calls in another thread, with bounded memory and waits."""
 
 import threading
 from contextvars import ContextVar
@@ -9,14 +9,14 @@ from django_leasequeue.worker import call_queue
 from django_leasequeue.worker.call_queue import CallQueue
 from tests.support.helpers import DEADLINE, eventually
 
-FOR_EVER = 100 * DEADLINE
+FOREVER_SECONDS = 100 * DEADLINE
 
 
 @pytest.fixture
 def queue():
-    made = CallQueue("test-calls", lambda: None)
-    yield made
-    made.close()
+    call_queue_instance = CallQueue("test-calls", lambda: None)
+    yield call_queue_instance
+    call_queue_instance.close()
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def test_full_queue_drops_unimportant_calls_first(queue, unblock, monkeypatch):
     assert seen == ["info 0", "info 1", "error 0", "error 1", "error 2"]
 
 
-@pytest.mark.parametrize("limits", [(0.01, FOR_EVER), (FOR_EVER, 0.05)])
+@pytest.mark.parametrize("limits", [(0.01, FOREVER_SECONDS), (FOREVER_SECONDS, 0.05)])
 def test_wait_gives_up_at_either_limit(queue, unblock, limits):
     assert not queue.wait(*limits)
 
@@ -61,12 +61,12 @@ def test_wait_gives_up_at_either_limit(queue, unblock, limits):
 def test_waiting_for_a_hung_call_uses_no_memory(queue, unblock):
     eventually(lambda: queue.busy_seconds > 0.01)
     for _ in range(5):
-        assert not queue.wait(FOR_EVER, 0.01)
+        assert not queue.wait(FOREVER_SECONDS, 0.01)
     assert len(queue) == 1
 
 
 def test_call_does_not_wait_for_itself(queue):
     answers = []
-    queue.put(lambda: answers.append(queue.wait(FOR_EVER, FOR_EVER)))
+    queue.put(lambda: answers.append(queue.wait(FOREVER_SECONDS, FOREVER_SECONDS)))
     assert queue.wait(DEADLINE, DEADLINE)
     assert answers == [True]

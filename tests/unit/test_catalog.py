@@ -1,6 +1,7 @@
-"""The German catalog has each text of the package, and the compiled one is of it.
+"""Tests that the German catalog is complete and that the compiled catalog matches it.
 
-After a change of texts, in django_leasequeue/, with GNU gettext:
+After changing translatable strings, run these in django_leasequeue/ (they need GNU
+gettext):
 
     django-admin makemessages -l de --no-obsolete --no-wrap --add-location file
     (translate, then) django-admin compilemessages -l de
@@ -18,7 +19,7 @@ from django.utils.translation.template import templatize
 from tests.support.processes import ROOT
 
 PACKAGE = ROOT / "django_leasequeue"
-FOLDER = PACKAGE / "locale" / "de" / "LC_MESSAGES"
+CATALOG_DIR = PACKAGE / "locale" / "de" / "LC_MESSAGES"
 KEYWORDS = {
     **DEFAULT_KEYWORDS,
     "gettext_lazy": None,
@@ -29,37 +30,37 @@ KEYWORDS = {
 PLACEHOLDER = re.compile(r"%\(\w+\)[sd]|%[sd]|\{\w+\}")
 
 
-def extracted():
-    """Return the texts that the sources mark; of one with a plural the pair."""
-    found = {}
+def extract_messages():
+    """Map each translatable string, or (singular, plural) pair, to its source location."""
+    locations = {}
     for path in sorted(PACKAGE.rglob("*")):
         if path.suffix == ".py":
             code = path.read_bytes()
         elif path.suffix == ".html":
-            # As makemessages does: code with calls of gettext where the marks were.
+            # Convert the template's translation tags to gettext calls, as makemessages does.
             lines = templatize(path.read_text()).splitlines()
             code = "\n".join(map(str.strip, lines)).encode()
         else:
             continue
         for line, text, *_ in extract("python", BytesIO(code), KEYWORDS):
-            found.setdefault(text, f"{path.relative_to(PACKAGE)}:{line}")
-    return found
+            locations.setdefault(text, f"{path.relative_to(PACKAGE)}:{line}")
+    return locations
 
 
 @pytest.fixture(scope="module")
 def catalog():
-    with open(FOLDER / "django.po", "rb") as file:
+    with open(CATALOG_DIR / "django.po", "rb") as file:
         return {entry.id: entry for entry in read_po(file, locale="de") if entry.id}
 
 
-def test_each_text_is_in_the_catalog(catalog):
-    marked = extracted()
+def test_catalog_has_exactly_the_translatable_strings(catalog):
+    marked = extract_messages()
     assert len(marked) > 200
     assert {text: at for text, at in marked.items() if text not in catalog} == {}
-    assert catalog.keys() - marked.keys() == set()  # and none that no source has
+    assert catalog.keys() - marked.keys() == set()  # No obsolete entries.
 
 
-def test_each_text_is_translated(catalog):
+def test_every_string_is_translated(catalog):
     for text, entry in catalog.items():
         strings = entry.string if isinstance(text, tuple) else (entry.string,)
         assert all(strings), text
@@ -71,8 +72,8 @@ def test_each_text_is_translated(catalog):
             ), text
 
 
-def test_the_compiled_catalog_is_of_this_one(catalog):
-    with open(FOLDER / "django.mo", "rb") as file:
+def test_compiled_catalog_is_up_to_date(catalog):
+    with open(CATALOG_DIR / "django.mo", "rb") as file:
         compiled = GNUTranslations(file)
     for text, entry in catalog.items():
         if isinstance(text, tuple):

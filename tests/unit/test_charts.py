@@ -1,4 +1,4 @@
-"""The charts: bars to scale, what is not counted, numbers that no language changes."""
+"""Tests for the admin charts: scaling, gaps in the data, and unlocalized coordinates."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -13,8 +13,8 @@ START = datetime(2026, 7, 1, 12, 0, tzinfo=UTC)
 HOUR = Kind("hour", "The last hour", lambda at: at.minute % 15 == 0)
 
 
-def bars(*counts):
-    """One bar a minute; None is not counted."""
+def build_bars(*counts):
+    """Build one bar per minute. None represents a minute for which nothing was counted."""
     return [
         Bar(START + n * timedelta(minutes=1), count is not None, *(count or ()))
         for n, count in enumerate(counts)
@@ -33,15 +33,15 @@ def bars(*counts):
         (5_100_000, 6_000_000, "6M"),
     ],
 )
-def test_scale(count, most, text):
+def test_axis_maximum_is_rounded_and_abbreviated(count, most, text):
     assert nice(count) == most
     assert short(most) == text
 
 
-def test_bars():
-    """To scale, and one that is too low to be seen is drawn all the same."""
-    found = chart(HOUR, bars((100, 0), (50, 1), (1, 0), (0, 0)))
-    succeeded, failed = found["panels"]
+def test_bars_are_drawn_to_scale():
+    """A bar that would be too short to see is drawn with a minimum height."""
+    data = chart(HOUR, build_bars((100, 0), (50, 1), (1, 0), (0, 0)))
+    succeeded, failed = data["panels"]
     _, top, height = PANELS[0]
     assert succeeded["most"] == "100" and failed["most"] == "1"
     parts = succeeded["path"].split("z")
@@ -54,15 +54,15 @@ def test_bars():
     assert failed["path"].count("M") == 1
 
 
-def test_gaps_and_words():
-    found = chart(HOUR, bars(None, None, (1200, 3, 1), None))
-    assert [(gap["x"], gap["width"]) for gap in found["gaps"]] == [
+def test_gaps_and_text_descriptions():
+    data = chart(HOUR, build_bars(None, None, (1200, 3, 1), None))
+    assert [(gap["x"], gap["width"]) for gap in data["gaps"]] == [
         ("42.0", "185.0"),
         ("319.5", "92.5"),
     ]
-    assert found["summary"] == "1,200 succeeded, 3 failed, 1 cancelled."
-    assert [row["numbers"] for row in found["rows"]] == [["-", "1,200", "3", "1"]]
-    texts = [column["text"].partition(": ")[2] for column in found["columns"]]
+    assert data["summary"] == "1,200 succeeded, 3 failed, 1 cancelled."
+    assert [row["numbers"] for row in data["rows"]] == [["-", "1,200", "3", "1"]]
+    texts = [column["text"].partition(": ")[2] for column in data["columns"]]
     assert texts == [
         "no data",
         "no data",
@@ -71,24 +71,24 @@ def test_gaps_and_words():
     ]
 
 
-def test_arrivals_are_a_line_on_the_scale_of_what_succeeded():
-    found = chart(HOUR, bars((1, 0, 0, 100), (1, 0, 0, 50), (1,), (1, 0, 0, 0)))
-    succeeded, failed = found["panels"]
+def test_dispatched_jobs_line_shares_the_scale_of_succeeded_jobs():
+    data = chart(HOUR, build_bars((1, 0, 0, 100), (1, 0, 0, 50), (1,), (1, 0, 0, 0)))
+    succeeded, failed = data["panels"]
     assert succeeded["most"] == "100" and not failed["line"]
     assert succeeded["line"] == "M42.0 20.0h92.5L134.5 63.0h92.5M319.5 106.0h92.5"
-    assert found["summary"].startswith("150 or more dispatched; 4 succeeded")
+    assert data["summary"].startswith("150 or more dispatched; 4 succeeded")
 
 
-def test_nothing_counted():
-    found = chart(HOUR, bars(None, None))
-    assert found["summary"].startswith("No data yet")
-    assert found["rows"] == []
+def test_chart_without_data():
+    data = chart(HOUR, build_bars(None, None))
+    assert data["summary"].startswith("No data yet")
+    assert data["rows"] == []
 
 
-def test_svg():
-    """With a title and a description, and points in its numbers where commas are usual."""
+def test_svg_is_accessible_and_not_localized():
+    """The SVG has a title and a description, and uses decimal points even in German."""
     with translation.override("de"):
-        context = {"chart": chart(HOUR, bars((1, 0), (3, 1), None))}
+        context = {"chart": chart(HOUR, build_bars((1, 0), (3, 1), None))}
         html = render_to_string("admin/leasequeue/chart.html", context)
     assert 'role="img"' in html and "<title id=" in html and "<desc id=" in html
     svg = html.partition("<svg")[2].partition("</svg>")[0]

@@ -1,4 +1,4 @@
-"""Checks that ask no database: each wrong value with its id."""
+"""Tests for the system checks that don't query a database."""
 
 import importlib
 import re
@@ -27,15 +27,15 @@ from tests.support.task_runs import NAME, registered
 
 
 @pytest.fixture(autouse=True)
-def own_tasks():
-    """Modules that a test writes, and what they register, are forgotten after it."""
+def isolate_registry():
+    """Discard the modules that a test imports and the tasks that it registers."""
     with mock.patch.dict(registry._tasks), mock.patch.dict("sys.modules"):
         yield
 
 
 @pytest.fixture
 def databases():
-    """Stand in for DATABASES: `databases(default={...})`; returns the connections."""
+    """Return a function that replaces DATABASES and returns the new connection handler."""
 
     def put(**settings):
         handler = ConnectionHandler(settings)
@@ -50,7 +50,7 @@ def databases():
         patch.stop()
 
 
-def ids(messages):
+def check_ids(messages):
     return [message.id.removeprefix("leasequeue.") for message in messages]
 
 
@@ -80,8 +80,8 @@ def mysql(**options):
 # --- Settings and tasks
 
 
-def test_problems_of_settings_are_errors(settings):
-    """What conf finds is told with the package's prefix, its message and its hint."""
+def test_settings_problems_are_reported_as_errors(settings):
+    """Each problem found by `conf` keeps its message and hint, and gets a prefixed id."""
     settings.LEASEQUEUE = {"LEESE": 60, "THREADS": 0}
     unknown, too_small = check_settings()
     assert unknown == django_checks.Error(
@@ -89,23 +89,23 @@ def test_problems_of_settings_are_errors(settings):
         hint="Did you mean 'LEASE'?",
         id="leasequeue.E002",
     )
-    assert ids([too_small]) == ["E004"]
+    assert check_ids([too_small]) == ["E004"]
 
 
 def test_django_runs_the_checks(settings):
-    """They are registered, under a tag that asks no database."""
+    """The checks are registered under a tag that doesn't need a database."""
     settings.LEASEQUEUE = {"THREADS": 0}
-    assert ids(django_checks.run_checks(tags=["leasequeue"])) == ["E004"]
+    assert check_ids(django_checks.run_checks(tags=["leasequeue"])) == ["E004"]
 
 
-def test_nothing_to_say_about_the_test_project():
-    """The toy tasks import, and no command is in another's shadow."""
+def test_test_project_passes_the_checks():
+    """The test tasks can be imported, and no management command is shadowed."""
     assert tasks.check_tasks() == check_commands() == []
     assert tasks.check_hooks() == []
 
 
 def test_e201_tasks_that_cannot_be_imported(settings, tmp_path, monkeypatch):
-    """Each broken module is told, with what it raised; the others are imported all the same."""
+    """Each broken module is reported with its exception, and the rest are still imported."""
     monkeypatch.syspath_prepend(str(tmp_path))
     (tmp_path / "sick_one.py").write_text("import surely_not_installed")
     (tmp_path / "sick_two.py").write_text("1/0")
@@ -113,7 +113,7 @@ def test_e201_tasks_that_cannot_be_imported(settings, tmp_path, monkeypatch):
     modules = ["sick_one", "sick_two", "not_there", "sick_three"]
     settings.LEASEQUEUE = {"TASK_MODULES": modules}
     found = tasks.check_tasks()
-    assert ids(found) == ["E201"] * 4
+    assert check_ids(found) == ["E201"] * 4
     one, two, gone, over = found
     assert "'sick_one' raised ModuleNotFoundError: No module named 'surely" in one.msg
     assert "'sick_two' raised ZeroDivisionError: division by zero" in two.msg
@@ -122,25 +122,35 @@ def test_e201_tasks_that_cannot_be_imported(settings, tmp_path, monkeypatch):
     assert "import sick_one" in one.hint
 
 
-MISSES = "from django_leasequeue.models import Job as M\nraise M.DoesNotExist"
-ASKS = "from django.db import OperationalError as E\n"
+RAISES_DOES_NOT_EXIST = (
+    "from django_leasequeue.models import Job as M\nraise M.DoesNotExist"
+)
+IMPORTS_DATABASE_ERROR = "from django.db import OperationalError as E\n"
 
 
 @pytest.mark.parametrize(
     ("source", "command", "found"),
     [
-        (ASKS + "raise E('no such table: shop')", "migrate", "W208"),
-        (ASKS + "raise E('no such table: shop')", "makemigrations", "W208"),
-        (ASKS + "raise E('no such table: shop')", "check", "E201"),
-        (ASKS + "try: raise E('gone')\nexcept E: 1 / 0", "migrate_schemas", "W208"),
-        (MISSES, "migrate", "W208"),
+        (IMPORTS_DATABASE_ERROR + "raise E('no such table: shop')", "migrate", "W208"),
+        (
+            IMPORTS_DATABASE_ERROR + "raise E('no such table: shop')",
+            "makemigrations",
+            "W208",
+        ),
+        (IMPORTS_DATABASE_ERROR + "raise E('no such table: shop')", "check", "E201"),
+        (
+            IMPORTS_DATABASE_ERROR + "try: raise E('gone')\nexcept E: 1 / 0",
+            "migrate_schemas",
+            "W208",
+        ),
+        (RAISES_DOES_NOT_EXIST, "migrate", "W208"),
         ("1 / 0", "migrate", "E201"),
     ],
 )
-def test_w208_what_migrations_may_mend(
+def test_w208_import_error_that_migrating_may_fix(
     settings, tmp_path, monkeypatch, source, command, found
 ):
-    """A table that a module asks for at its import is made by the very command that checks."""
+    """A module may query, at import time, a table that this very command will create."""
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setattr("sys.argv", ["manage.py", command])
     (tmp_path / "asks_early.py").write_text(source)
@@ -149,13 +159,16 @@ def test_w208_what_migrations_may_mend(
         "MIDDLEWARE": ["asks_early.around"],
     }
     [message] = tasks.check_tasks()
-    assert ids([message, *tasks.check_hooks()]) == [found, found.replace("201", "204")]
-    is_mended = command == "check"
-    assert ("run 'manage.py migrate' first" in message.hint) == is_mended
+    assert check_ids([message, *tasks.check_hooks()]) == [
+        found,
+        found.replace("201", "204"),
+    ]
+    suggests_migrate = command == "check"
+    assert ("run 'manage.py migrate' first" in message.hint) == suggests_migrate
 
 
-def test_w209_tasks_that_no_worker_knows(settings, tmp_path, monkeypatch):
-    """The site's views are imported for it. A test's own tasks are not for workers."""
+def test_w209_tasks_that_workers_do_not_import(settings, tmp_path, monkeypatch):
+    """The check imports the URLconf to find such tasks, and ignores tasks in test modules."""
     monkeypatch.syspath_prepend(str(tmp_path))
     source = "from django_leasequeue import task\n@task\ndef {}(): ...\n"
     (tmp_path / "sites.py").write_text("import chores\nurlpatterns = []")
@@ -164,40 +177,40 @@ def test_w209_tasks_that_no_worker_knows(settings, tmp_path, monkeypatch):
     importlib.import_module("test_chores")
     settings.ROOT_URLCONF = "sites"
     [found] = tasks.check_places()
-    assert ids([found]) == ["W209"]
+    assert check_ids([found]) == ["W209"]
     assert "'chores.sweep' can't be dispatched: workers do not import 'ch" in found.msg
     settings.LEASEQUEUE = {"TASK_MODULES": ["chores"]}
     assert tasks.check_places() == []
 
 
-def test_e201_two_tasks_of_one_name(settings, tmp_path, monkeypatch):
-    """A name that two functions want is told with both of them."""
+def test_e201_duplicate_task_name(settings, tmp_path, monkeypatch):
+    """The message names both functions that use the task name."""
     monkeypatch.syspath_prepend(str(tmp_path))
     source = "from django_leasequeue import task\n@task(name='mail')\ndef {}(): pass\n"
     (tmp_path / "twins.py").write_text(source.format("a") + source.format("b"))
     settings.LEASEQUEUE = {"TASK_MODULES": ["twins"]}
     [found] = tasks.check_tasks()
-    assert ids([found]) == ["E201"]
+    assert check_ids([found]) == ["E201"]
     assert "Two tasks have the name 'mail': twins.a and twins.b" in found.msg
 
 
-def test_e201_despite_wrong_task_modules(settings):
-    """Wrong TASK_MODULES are one error, not a crash of the other checks."""
+def test_e201_not_reported_for_invalid_task_modules(settings):
+    """An invalid TASK_MODULES causes one error and doesn't crash the other checks."""
     settings.LEASEQUEUE = {"TASK_MODULES": "shop"}
     assert tasks.check_tasks() == []
-    assert ids(check_settings()) == ["E003"]
+    assert check_ids(check_settings()) == ["E003"]
 
 
 def tell(ended):
-    """A callback, by its dotted path."""
+    """A valid callback, which the tests refer to by its dotted path."""
 
 
 def of_two(ended, more):
-    """No callback: it takes too much."""
+    """An invalid callback: it takes two arguments instead of one."""
 
 
 def test_e203_callbacks_that_cannot_be_called():
-    """A dotted path is looked up by the check; what is wrong with it names the task."""
+    """The check imports a callback's dotted path and names the task in any error."""
     here = __name__
     paths = {
         f"{here}.tell": None,
@@ -209,7 +222,7 @@ def test_e203_callbacks_that_cannot_be_called():
     for path, why in paths.items():
         with registered(lambda: None, on_failure=path):
             found = tasks.check_hooks()
-        assert ids(found) == (["E203"] if why else [])
+        assert check_ids(found) == (["E203"] if why else [])
         for message in found:
             assert f"on_failure of the task {NAME!r}, {path!r}" in message.msg
             assert why in message.msg
@@ -218,7 +231,7 @@ def test_e203_callbacks_that_cannot_be_called():
 def test_e204_middleware_that_cannot_be_imported(settings):
     settings.LEASEQUEUE = {"MIDDLEWARE": [f"{__name__}.tell", f"{__name__}.untold"]}
     [found] = tasks.check_hooks()
-    assert ids([found]) == ["E204"]
+    assert check_ids([found]) == ["E204"]
     assert "untold" in found.msg
     settings.LEASEQUEUE = {"MIDDLEWARE": "wrong"}
     assert tasks.check_hooks() == []
@@ -237,7 +250,7 @@ def test_e204_middleware_that_cannot_be_imported(settings):
 def test_e202_atomic_tasks_longer_than_a_lease(
     databases, settings, timeout, queue, found
 ):
-    """By the queue of the task: LEASE - SAFETY_BUFFER is what it may take."""
+    """The time limit must be below LEASE - SAFETY_BUFFER of the task's queue."""
     settings.LEASEQUEUE = {
         "QUEUES": {
             "long": {"LEASE": 7200},
@@ -253,49 +266,49 @@ def test_e202_atomic_tasks_longer_than_a_lease(
         assert tasks.check_atomic_tasks() == []
 
 
-def test_e202_says_how_long_a_task_may_take(databases):
+def test_e202_hint_gives_the_maximum_timeout(databases):
     databases(default=sqlite())
     with registered(print, atomic=True):
         [message] = tasks.check_atomic_tasks()
-    assert ids([message]) == ["E202"]
+    assert check_ids([message]) == ["E202"]
     assert message.level == django_checks.ERROR
     assert "below 270 seconds" in message.hint
 
 
-def test_e202_leaves_other_tasks_alone(databases):
+def test_e202_ignores_non_atomic_tasks(databases):
     databases(default=sqlite())
     with registered(print):
         assert tasks.check_atomic_tasks() == []
 
 
-def test_e202_despite_wrong_settings(databases, settings):
-    """They are told by their own checks."""
+def test_e202_not_reported_for_invalid_settings(databases, settings):
+    """Invalid settings are reported by the settings checks instead."""
     databases(default=sqlite())
     settings.LEASEQUEUE = {"LEASE": "long"}
     with registered(print, atomic=True):
         assert tasks.check_atomic_tasks() == []
 
 
-def test_a_module_that_cannot_be_imported_hides_no_other_tasks(settings):
-    """It is told by a check of its own."""
+def test_import_error_does_not_hide_other_tasks(settings):
+    """The import error itself is reported by a separate check."""
     settings.LEASEQUEUE = {
         "TASK_MODULES": ["not_there"],
         "QUEUES": {"mail": {"CONCURRENCY": 2}},
     }
     with registered(print, queue="mail", concurrency="k"):
-        assert ids(tasks.check_limits()) == ["W206"]
+        assert check_ids(tasks.check_limits()) == ["W206"]
 
 
-def test_nor_the_modules_that_come_after_it(settings, monkeypatch):
+def test_import_error_does_not_skip_later_modules(settings, monkeypatch):
     settings.LEASEQUEUE = {"TASK_MODULES": ["not_there", "tests.tasks"]}
     importing = mock.Mock(side_effect=ImportError)
     monkeypatch.setattr(registry, "import_tasks", importing)
     tasks.check_limits()
-    asked_for = [call.args[0] for call in importing.call_args_list]
-    assert asked_for[-2:] == ["not_there", "tests.tasks"]
+    imported_modules = [call.args[0] for call in importing.call_args_list]
+    assert imported_modules[-2:] == ["not_there", "tests.tasks"]
 
 
-def test_a_wrong_setting_hides_no_tasks_of_other_queues(settings):
+def test_invalid_queue_setting_does_not_hide_other_queues_tasks(settings):
     settings.LEASEQUEUE = {
         "QUEUES": {"bad": {"CONCURRENCY": "two"}, "mail": {"CONCURRENCY": 2}}
     }
@@ -307,11 +320,11 @@ def test_a_wrong_setting_hides_no_tasks_of_other_queues(settings):
     assert "'b'" in message.msg
 
 
-def test_w206_a_key_of_its_own_in_a_queue_with_a_limit(settings):
+def test_w206_task_concurrency_key_in_a_limited_queue(settings):
     settings.LEASEQUEUE = {"QUEUES": {"mail": {"CONCURRENCY": 2}}}
     with registered(print, queue="mail", concurrency="k"):
         [message] = tasks.check_limits()
-    assert ids([message]) == ["W206"]
+    assert check_ids([message]) == ["W206"]
     assert f"'{NAME}'" in message.msg and "'mail'" in message.msg
     for options in (
         {"queue": "mail"},
@@ -330,23 +343,23 @@ def test_w210_names_the_schedule_in_english():
     assert message.hint.endswith("use every().")
 
 
-def test_w207_a_dedup_id_that_reads_like_a_format():
+def test_w207_dedup_id_that_looks_like_a_format_string():
     def charge(order_id):
-        """A task."""
+        """Do nothing."""
 
-    for wanted in ("charge:{order_id}", Dedup("charge:{order_id}", ttl=9)):
-        with registered(charge, dedup=wanted):
+    for dedup in ("charge:{order_id}", Dedup("charge:{order_id}", ttl=9)):
+        with registered(charge, dedup=dedup):
             [message] = tasks.check_dedup()
-        assert ids([message]) == ["W207"]
+        assert check_ids([message]) == ["W207"]
         assert "order_id in braces" in message.msg
         assert 'lambda order_id: f"...:{order_id}"' in message.hint
-    for wanted in ("nightly", "{other}", "{", "{}", lambda order_id: f"{order_id}"):
-        with registered(charge, dedup=wanted):
+    for dedup in ("nightly", "{other}", "{", "{}", lambda order_id: f"{order_id}"):
+        with registered(charge, dedup=dedup):
             assert tasks.check_dedup() == []
 
 
 def test_w301_shadowed_command(settings, tmp_path, monkeypatch):
-    """django-extensions has a runjobs too: the app that comes first in INSTALLED_APPS has it."""
+    """The first app in INSTALLED_APPS wins, and django-extensions also has a runjobs."""
     monkeypatch.syspath_prepend(str(tmp_path))
     commands = tmp_path / "other_queue" / "management" / "commands"
     commands.mkdir(parents=True)
@@ -360,7 +373,7 @@ def test_w301_shadowed_command(settings, tmp_path, monkeypatch):
             settings.INSTALLED_APPS = order
             get_commands.cache_clear()
             found = check_commands()
-            assert ids(found) == expected
+            assert check_ids(found) == expected
             assert all("of other_queue, not" in message.msg for message in found)
             settings.INSTALLED_APPS = [
                 app for app in settings.INSTALLED_APPS if app != "other_queue"
@@ -372,22 +385,22 @@ def test_w301_shadowed_command(settings, tmp_path, monkeypatch):
 # --- DATABASES
 
 
-def test_e101_database_that_is_none_of_the_four(databases):
-    """Elsewhere nothing was tried, and DatabaseNow has no form."""
+def test_e101_unsupported_database(databases):
+    """Other databases are untested, and DatabaseNow has no SQL for them."""
     connection = databases(default=sqlite())["default"]
     connection.vendor, connection.display_name = "oracle", "Oracle"
     [found] = check_options()
-    assert ids([found]) == ["E101"]
+    assert check_ids([found]) == ["E101"]
     assert "'default' is Oracle" in found.msg
     assert check_servers(databases=["default"]) == []
 
 
 @pytest.mark.parametrize("mode", [None, "DEFERRED", "deferred"])
 def test_w103_sqlite_without_the_write_lock(databases, mode):
-    """Django's default, and its name written out."""
+    """DEFERRED causes the warning whether it's explicit or Django's default."""
     databases(default=sqlite(transaction_mode=mode))
     [found] = check_options()
-    assert ids([found]) == ["W103"]
+    assert check_ids([found]) == ["W103"]
     assert found.hint.startswith(
         "Set DATABASES['default']['OPTIONS']['transaction_mode']"
     )
@@ -395,27 +408,27 @@ def test_w103_sqlite_without_the_write_lock(databases, mode):
 
 @pytest.mark.parametrize("mode", ["IMMEDIATE", "immediate", "EXCLUSIVE"])
 def test_sqlite_with_the_write_lock(databases, mode):
-    """Both modes begin with the lock."""
+    """Both IMMEDIATE and EXCLUSIVE take the write lock when the transaction begins."""
     databases(default=sqlite(transaction_mode=mode))
     assert check_options() == []
 
 
 @pytest.mark.parametrize("timeout", [0, 1, 4.9])
-def test_w104_sqlite_that_hardly_waits(databases, timeout):
-    """Less than what Python waits by itself was asked for."""
+def test_w104_sqlite_timeout_too_short(databases, timeout):
+    """The configured timeout is below Python's default of 5 seconds."""
     databases(default=sqlite(timeout=timeout))
-    assert ids(check_options()) == ["W104"]
+    assert check_ids(check_options()) == ["W104"]
 
 
 @pytest.mark.parametrize("timeout", [None, 5, 60.0])
-def test_sqlite_that_waits(databases, timeout):
-    """Python's own 5 seconds, or more."""
+def test_sqlite_timeout_long_enough(databases, timeout):
+    """Python's default of 5 seconds, or more, is accepted."""
     databases(default=sqlite(timeout=timeout))
     assert check_options() == []
 
 
-def test_sqlite_in_memory_needs_nothing(databases):
-    """No other connection has that database."""
+def test_in_memory_sqlite_needs_no_options(databases):
+    """No other connection can access an in-memory database."""
     databases(default={**sqlite(transaction_mode=None), "NAME": ":memory:"})
     assert check_options() == []
 
@@ -424,10 +437,10 @@ def test_sqlite_in_memory_needs_nothing(databases):
     ("level", "name"), [(3, "REPEATABLE READ"), (4, "SERIALIZABLE")]
 )
 def test_w106_postgresql_isolation(databases, level, name):
-    """Levels with one snapshot for the whole transaction are told by name."""
+    """The warning names isolation levels that use one snapshot for a whole transaction."""
     databases(default=postgres(isolation_level=level))
     [found] = check_options()
-    assert ids([found]) == ["W106"]
+    assert check_ids([found]) == ["W106"]
     assert f"are {name}, so" in found.msg
 
 
@@ -435,24 +448,24 @@ def test_w106_postgresql_isolation(databases, level, name):
     "options", [{}, {"isolation_level": 1}, {"isolation_level": 2}]
 )
 def test_postgresql_read_committed(databases, options):
-    """The default, and READ UNCOMMITTED, which is the same there."""
+    """The default is accepted. PostgreSQL treats READ UNCOMMITTED as READ COMMITTED."""
     databases(default=postgres(**options))
     assert check_options() == []
 
 
-def test_postgresql_isolation_that_does_not_exist(databases):
-    """That is Django's to say."""
+def test_postgresql_invalid_isolation_level_is_ignored(databases):
+    """Django reports an invalid isolation level itself."""
     databases(default=postgres(isolation_level=77))
     assert check_options() == []
 
 
-def test_w113_psycopg2_waits_for_nothing(databases):
-    """Workers poll with it; with psycopg 3 there is nothing to say."""
+def test_w113_psycopg2_cannot_wait_for_notifications(databases):
+    """With psycopg2, workers have to poll. With psycopg 3, there is no warning."""
     databases(default=postgres())
     assert check_options() == []
-    # After the first use, since Django asks for the driver's name when it loads it.
+    # Patch only after the first use, as Django reads is_psycopg3 when it loads the backend.
     with mock.patch("django.db.backends.postgresql.psycopg_any.is_psycopg3", False):
-        assert ids(check_options()) == ["W113"]
+        assert check_ids(check_options()) == ["W113"]
 
 
 @pytest.mark.parametrize(
@@ -466,10 +479,10 @@ def test_w113_psycopg2_waits_for_nothing(databases):
     ],
 )
 def test_w117_a_pool_smaller_than_the_threads(databases, settings, pool, threads, told):
-    """Without sizes it has psycopg's four connections."""
+    """Without explicit sizes, the pool has psycopg's default of four connections."""
     settings.LEASEQUEUE = {"THREADS": threads}
     databases(default=postgres(pool=pool))
-    assert ids(check_options()) == (["W117"] if told else [])
+    assert check_ids(check_options()) == (["W117"] if told else [])
 
 
 @pytest.mark.parametrize("database", [postgres, mysql, sqlite])
@@ -477,38 +490,38 @@ def test_e118_autocommit_off(databases, database):
     """A worker would run jobs and commit nothing."""
     databases(default={**database(), "AUTOCOMMIT": False})
     [found] = check_options()
-    assert (ids([found]), found.level) == (["E118"], django_checks.ERROR)
+    assert (check_ids([found]), found.level) == (["E118"], django_checks.ERROR)
 
 
 @pytest.mark.parametrize(
     "level", ["repeatable read", "SERIALIZABLE", "read uncommitted"]
 )
 def test_w106_mysql_isolation(databases, level):
-    """Anything but READ COMMITTED; dirty reads are worse, not better."""
+    """Any level but READ COMMITTED causes the warning, including READ UNCOMMITTED."""
     databases(default=mysql(isolation_level=level))
     [found] = check_options()
-    assert ids([found]) == ["W106"]
+    assert check_ids([found]) == ["W106"]
     assert level.upper() in found.msg
 
 
 @pytest.mark.parametrize("options", [{}, {"isolation_level": "Read Committed"}])
 def test_mysql_read_committed(databases, options):
-    """Django's default, or written out."""
+    """READ COMMITTED is accepted whether it's explicit or Django's default."""
     databases(default=mysql(**options))
     assert check_options() == []
 
 
 def test_mysql_isolation_left_to_the_server(databases):
-    """Only the server knows; check_servers asks it."""
+    """Only the server knows its default level, so check_servers() queries it."""
     databases(default=mysql(isolation_level=None))
     assert check_options() == []
 
 
-# --- Which databases
+# --- Which databases are checked
 
 
-class ElsewhereRouter:
-    """Jobs live in `queue` and nowhere else."""
+class QueueDatabaseRouter:
+    """A router that stores jobs only in the `queue` database."""
 
     def db_for_write(self, model, **hints):
         return "queue"
@@ -519,75 +532,78 @@ class ElsewhereRouter:
         return db == "queue"
 
 
-class NowhereRouter:
+class NoMigrationsRouter:
     def allow_migrate(self, db, app_label, **hints):
         return False
 
 
 @pytest.mark.parametrize("at_hand", [None, ["default", "queue"]])
-def test_only_the_database_of_the_jobs_is_looked_at(databases, settings, at_hand):
-    """It is where jobs are written; the project's others don't matter."""
+def test_only_the_job_database_is_checked(databases, settings, at_hand):
+    """The project's other databases don't matter, since no jobs are written there."""
     databases(default=sqlite(timeout=1), queue=sqlite(transaction_mode=None))
-    assert ids(check_options(databases=at_hand)) == ["W104"]
-    settings.DATABASE_ROUTERS = [ElsewhereRouter()]
-    assert ids(check_options(databases=at_hand)) == ["W103"]
+    assert check_ids(check_options(databases=at_hand)) == ["W104"]
+    settings.DATABASE_ROUTERS = [QueueDatabaseRouter()]
+    assert check_ids(check_options(databases=at_hand)) == ["W103"]
 
 
-def test_a_database_that_is_not_at_hand_is_not_looked_at(databases):
-    """`check --database other` is about that one."""
+def test_job_database_is_skipped_unless_selected(databases):
+    """`check --database other` only checks that database."""
     databases(default=sqlite(timeout=1), other=sqlite(timeout=1))
     assert check_options(databases=["other"]) == []
 
 
-def test_jobs_that_the_router_lets_nowhere(databases, settings):
-    """A router that keeps the tables out of their own database is the project's affair."""
+def test_no_warning_if_router_allows_job_tables_nowhere(databases, settings):
+    """A router that keeps the tables out of the job database is the project's choice."""
     databases(default=sqlite(timeout=1))
-    settings.DATABASE_ROUTERS = [NowhereRouter()]
+    settings.DATABASE_ROUTERS = [NoMigrationsRouter()]
     assert check_options() == []
 
 
-def test_empty_default(databases, settings):
-    """A project may have no default database at all: case 184."""
+def test_empty_default_database(databases, settings):
+    """A project may leave the default database unconfigured."""
     databases(default={}, queue=sqlite(timeout=1))
     assert check_options() == []
     assert check_servers(databases=["default"]) == []
-    settings.DATABASE_ROUTERS = [ElsewhereRouter()]
-    assert ids(check_options()) == ["W104"]
+    settings.DATABASE_ROUTERS = [QueueDatabaseRouter()]
+    assert check_ids(check_options()) == ["W104"]
 
 
-def test_databases_are_not_asked_unless_named():
-    """This test has no database: a query would fail it."""
+def test_databases_are_not_queried_unless_named():
+    """This test has no database access, so any query would make it fail."""
     assert check_servers() == check_servers(databases=[]) == []
 
 
 def test_w011_immediate_is_for_development(settings):
     settings.LEASEQUEUE = {"IMMEDIATE": True}
-    assert ids(check_immediate()) == ["W011"]
+    assert check_ids(check_immediate()) == ["W011"]
     settings.DEBUG = True
     assert check_immediate() == []
     settings.LEASEQUEUE = {"IMMEDIATE": 1}
     assert check_immediate() == []
-    assert ids(check_settings()) == ["E003"]
+    assert check_ids(check_settings()) == ["E003"]
 
 
 @pytest.mark.parametrize("name", ["LEASEQUEUES", "LEASE_QUEUE", "LEASEQEUE"])
-def test_w012_a_misspelt_name_of_the_setting(settings, name):
+def test_w012_misspelled_setting_name(settings, name):
     setattr(settings, name, {"THREADS": 2})
     assert check_settings() == []
     del settings.LEASEQUEUE
     [message] = check_settings()
-    assert ids([message]) == ["W012"] and name in message.msg
+    assert check_ids([message]) == ["W012"] and name in message.msg
     delattr(settings, name)
     assert check_settings() == []
 
 
-# --- The list of ids
+# --- The documented list of check ids
 
-ROW = re.compile(r"^- `leasequeue\.([EW]\d{3})`: (.+)$", re.M)
+DOCUMENTED_CHECK_RE = re.compile(r"^- `leasequeue\.([EW]\d{3})`: (.+)$", re.M)
 
 
-def documented():
-    return [match[0] for match in ROW.findall((ROOT / "docs/checks.md").read_text())]
+def documented_check_ids():
+    return [
+        match[0]
+        for match in DOCUMENTED_CHECK_RE.findall((ROOT / "docs/checks.md").read_text())
+    ]
 
 
 def test_docs_list_exactly_the_ids_of_the_code():
@@ -603,14 +619,14 @@ def test_docs_list_exactly_the_ids_of_the_code():
         for source in sources
         for id in re.findall(r'"([EW]\d{3})"', source.read_text())
     }
-    order = [(int(id[1:]), id) for id in documented()]
+    order = [(int(id[1:]), id) for id in documented_check_ids()]
     assert {id for _, id in order} == in_code
     assert order == sorted(order)
     assert len({number for number, _ in order}) == len(order)
 
 
-def test_each_id_has_a_test_of_its_name():
-    """A wrong value that no test makes is not known to be told."""
+def test_each_check_id_has_a_test_named_after_it():
+    """Without a test that triggers it, a check isn't known to work."""
     tests = "".join(
         path.read_text()
         for path in (
@@ -623,4 +639,6 @@ def test_each_id_has_a_test_of_its_name():
             ROOT / "tests/database/test_schedule_checks.py",
         )
     )
-    assert [id for id in documented() if f"def test_{id.lower()}_" not in tests] == []
+    assert [
+        id for id in documented_check_ids() if f"def test_{id.lower()}_" not in tests
+    ] == []

@@ -1,4 +1,4 @@
-"""worker.supervisor.child_pool: when the next child may start, and how many jobs it may take."""
+"""Tests for when the supervisor may start the next child, and how many jobs it may run."""
 
 from types import SimpleNamespace
 
@@ -13,7 +13,7 @@ def child(ran=0.0, name="a"):
     return SimpleNamespace(started_at=clock.now() - ran, name=name, is_idle=False)
 
 
-def test_153_instant_deaths_are_followed_by_growing_pauses():
+def test_repeated_early_crashes_back_off():
     slot = ChildPlace(1, None)
     pauses = [slot.lost(child(), worked=True) for _ in range(12)]
     assert pauses[:5] == [0, 0.5, 1, 2, 4]
@@ -21,7 +21,7 @@ def test_153_instant_deaths_are_followed_by_growing_pauses():
     assert pauses == sorted(pauses)
 
 
-def test_a_child_that_ran_for_a_while_starts_the_row_anew():
+def test_long_running_child_resets_the_backoff():
     slot = ChildPlace(1, None)
     for _ in range(5):
         slot.lost(child(), worked=True)
@@ -29,8 +29,8 @@ def test_a_child_that_ran_for_a_while_starts_the_row_anew():
     assert slot.lost(child(), worked=True) == 0.5
 
 
-def test_children_that_never_came_to_work_are_counted():
-    """Those too that were ready for it, such as one whose threads take too much memory."""
+def test_children_that_never_worked_count_as_failed_starts():
+    """This includes a child that reported ready, then e.g. had no memory for its threads."""
     slot = ChildPlace(1, None)
     slot.lost(child(name=None), worked=False)
     slot.lost(child(), worked=False)
@@ -39,13 +39,13 @@ def test_children_that_never_came_to_work_are_counted():
     assert slot.failed_starts == 0
 
 
-def test_a_child_that_can_not_be_started_is_tried_again_later():
+def test_failed_start_is_retried_with_backoff():
     slot = ChildPlace(1, None)
     assert [slot.failed() for _ in range(3)] == [0.5, 1, 2]
     assert slot.failed_starts == 3
 
 
-def test_a_seat_is_idle_if_its_child_is_or_none_will_come():
+def test_slot_is_idle_if_its_child_is_idle_or_it_is_done():
     slot = ChildPlace(1, None)
     assert slot.is_idle is False
     slot.child = child()
@@ -56,8 +56,8 @@ def test_a_seat_is_idle_if_its_child_is_or_none_will_come():
     assert slot.is_idle is True
 
 
-def test_one_that_is_replaced_stays_beside_the_next():
-    """A drain waits for its jobs, and until what it left when it died is given back."""
+def test_retired_child_keeps_its_slot_busy():
+    """A drain waits for a retired child's jobs, and for their release if the child dies."""
     slot = ChildPlace(1, None)
     slot.start_at, slot.child = None, child()
     old = slot.child
@@ -73,15 +73,15 @@ def test_one_that_is_replaced_stays_beside_the_next():
     assert slot.is_idle is True
 
 
-def test_children_are_not_replaced_at_one_time():
+def test_max_jobs_is_randomized_to_stagger_replacements():
     slot = ChildPlace(1, None)
     numbers = {slot.options(options(max_jobs=100)).max_jobs for _ in range(200)}
     assert len(numbers) > 5
     assert min(numbers) >= 80 and max(numbers) <= 100
     assert {slot.options(options(max_jobs=1)).max_jobs for _ in range(9)} == {1}
     assert slot.options(options()).max_jobs is None
-    aside = ChildPlace(2, None, is_solo=True)
-    assert aside.options(options(max_jobs=1)).max_jobs is None
+    solo_slot = ChildPlace(2, None, is_solo=True)
+    assert solo_slot.options(options(max_jobs=1)).max_jobs is None
 
 
 @pytest.mark.parametrize(
@@ -93,5 +93,5 @@ def test_children_are_not_replaced_at_one_time():
         (3, 3, [1, 1, 1]),
     ],
 )
-def test_stop_after_are_shared_evenly(jobs, processes, expected):
+def test_job_limit_is_split_evenly_between_processes(jobs, processes, expected):
     assert shares(jobs, processes) == expected

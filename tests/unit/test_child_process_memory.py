@@ -1,4 +1,4 @@
-"""worker.supervisor.child_process: which children have grown too large."""
+"""Tests for how the supervisor detects children that use too much memory."""
 
 import os
 from types import SimpleNamespace
@@ -18,7 +18,7 @@ def is_too_large(pid, *, has_finished=True):
     return ChildProcess.is_too_large(child, 100)
 
 
-def test_those_that_have_run_a_job(monkeypatch):
+def test_child_is_too_large_only_after_finishing_a_job(monkeypatch):
     sizes = {1: 101, 2: 89, 3: 500}
     monkeypatch.setattr(
         children_module, "resident_memory", lambda pid: sizes[pid] * MIB
@@ -28,15 +28,17 @@ def test_those_that_have_run_a_job(monkeypatch):
     assert not is_too_large(3, has_finished=False)
 
 
-def test_from_which_part_of_the_limit_on_differs(monkeypatch):
-    """Children that grow alike are replaced one after the other; each at one size."""
+def test_memory_threshold_varies_between_children(monkeypatch):
+    """Each child has its own fixed threshold, so similar children aren't replaced together."""
     monkeypatch.setattr(children_module, "resident_memory", lambda pid: 95 * MIB)
-    found = [[pid for pid in range(1000, 1100) if is_too_large(pid)] for _ in range(2)]
-    assert found[0] == found[1]
-    assert 20 < len(found[0]) < 80
+    oversized_pids = [
+        [pid for pid in range(1000, 1100) if is_too_large(pid)] for _ in range(2)
+    ]
+    assert oversized_pids[0] == oversized_pids[1]
+    assert 20 < len(oversized_pids[0]) < 80
 
 
-def test_what_the_system_tells():
+def test_resident_memory_is_read_from_the_system():
     assert tells_memory()
     assert 5 * MIB < resident_memory(os.getpid()) < 8000 * MIB
     assert resident_memory(2**30) == 0

@@ -1,4 +1,4 @@
-"""Tokens of claims."""
+"""Tests for the tokens that identify claims."""
 
 import time
 import uuid
@@ -13,7 +13,7 @@ def test_a_token_is_unique():
 
 
 def test_a_later_token_sorts_later(monkeypatch):
-    """As a UUID and as each text of it that a database stores."""
+    """Tokens sort by time both as UUIDs and as the strings that a database stores."""
     tokens = []
     for milliseconds in (1, 2, 255, 256, 1_790_000_000_000):
         monkeypatch.setattr(time, "time_ns", lambda at=milliseconds: at * 1_000_000)

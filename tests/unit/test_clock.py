@@ -1,4 +1,4 @@
-"""Seconds and timedeltas, and what is neither."""
+"""Tests for validating and formatting durations."""
 
 from datetime import timedelta
 
@@ -11,21 +11,20 @@ from django_leasequeue.time_formats import span
 
 
 @given(st.integers(0, int(LONGEST)) | st.floats(0, LONGEST))
-def test_a_number_is_seconds(value):
-    """Numbers come back as they are, as floats."""
+def test_number_is_read_as_seconds(value):
+    """A number keeps its value and is converted to a float."""
     assert seconds(value, what="delay") == value
     assert type(seconds(value, what="delay")) is float
 
 
 @given(st.timedeltas(timedelta(0), timedelta(seconds=LONGEST)))
-def test_a_timedelta_is_its_seconds(value):
-    """A timedelta counts in full."""
+def test_timedelta_is_converted_to_seconds(value):
     assert seconds(value, what="delay") == value.total_seconds()
 
 
 @pytest.mark.parametrize("value", [None, True, False, "5", b"5", [5], 5j])
-def test_what_is_no_duration_is_a_type_error(value):
-    """A bool is no second."""
+def test_non_duration_raises_type_error(value):
+    """Booleans are rejected too, although bool is a subclass of int."""
     with pytest.raises(
         TypeError, match=r"^delay must be seconds .a number. or a timed"
     ):
@@ -47,7 +46,7 @@ def test_what_is_no_duration_is_a_type_error(value):
     ],
 )
 def test_a_duration_out_of_range_is_a_value_error(value, says):
-    """Negative, endless and undefined durations are told by the name of the value."""
+    """The error for a negative, infinite or NaN duration names the argument."""
     with pytest.raises(ValueError, match=f"^delay must be .*{says}"):
         seconds(value, what="delay", minimum=2)
 
@@ -66,5 +65,5 @@ def test_a_duration_out_of_range_is_a_value_error(value, says):
         (30.9 * 86400, "31 days"),
     ],
 )
-def test_a_span_is_rounded(value, text):
+def test_formatted_duration_is_rounded(value, text):
     assert span(value) == text

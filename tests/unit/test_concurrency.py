@@ -1,4 +1,4 @@
-"""Concurrency keys as they are written, filled in and refused."""
+"""Tests for validating concurrency keys and formatting them with a job's arguments."""
 
 import pytest
 
@@ -16,7 +16,7 @@ def with_context(context, tenant_id):
     pass
 
 
-def key_of(concurrency, *args, **kwargs):
+def get_concurrency_key(concurrency, *args, **kwargs):
     with temporary_task(sync, name="sync", concurrency=concurrency) as task:
         return prepare_job(JobSpec(task, args, kwargs)).values["concurrency_key"]
 
@@ -31,13 +31,13 @@ def key_of(concurrency, *args, **kwargs):
         ("{{}}", "{}"),
     ],
 )
-def test_a_key_is_filled_in_with_the_arguments(written, filled_in):
-    assert key_of(written, 7) == filled_in
-    assert key_of(Concurrency(written), tenant_id=7) == filled_in
+def test_key_is_formatted_with_the_arguments(written, filled_in):
+    assert get_concurrency_key(written, 7) == filled_in
+    assert get_concurrency_key(Concurrency(written), tenant_id=7) == filled_in
 
 
-def test_what_an_argument_holds_is_no_format():
-    assert key_of("{tenant_id}", "{name}") == "{name}"
+def test_braces_in_an_argument_are_not_formatted():
+    assert get_concurrency_key("{tenant_id}", "{name}") == "{name}"
 
 
 @pytest.mark.parametrize(
@@ -62,13 +62,13 @@ def test_what_an_argument_holds_is_no_format():
         ("a\0", "NUL"),
     ],
 )
-def test_a_key_that_can_t_be_is_refused_where_it_is_written(written, why):
+def test_invalid_key_is_rejected_at_task_definition(written, why):
     with pytest.raises(ValueError) as caught:
-        key_of(written)
+        get_concurrency_key(written)
     assert why in str(caught.value)
 
 
-def test_the_context_is_no_argument():
+def test_key_cannot_refer_to_the_context():
     with (
         pytest.raises(ValueError, match="not one of the task's arguments"),
         temporary_task(
@@ -79,9 +79,9 @@ def test_the_context_is_no_argument():
 
 
 @pytest.mark.parametrize("wrong", [7, b"k", [7], True])
-def test_a_key_of_another_type_is_refused(wrong):
+def test_non_string_key_is_rejected(wrong):
     with pytest.raises(TypeError, match=r"concurrency key .*must be a str"):
-        key_of(wrong)
+        get_concurrency_key(wrong)
     with (
         temporary_task(sync, name="sync") as task,
         pytest.raises(TypeError, match=r"key must be|needs a key"),
@@ -98,9 +98,9 @@ def test_a_key_of_another_type_is_refused(wrong):
         ("x" * 256, ValueError, "has 256 characters"),
     ],
 )
-def test_arguments_that_make_no_key_are_refused_at_dispatch(value, error, why):
+def test_arguments_giving_an_invalid_key_are_rejected_at_dispatch(value, error, why):
     with pytest.raises(error) as caught:
-        key_of("{tenant_id}", value)
+        get_concurrency_key("{tenant_id}", value)
     assert why in str(caught.value)
     assert "'sync'" in str(caught.value)
 
@@ -117,17 +117,17 @@ def test_arguments_that_make_no_key_are_refused_at_dispatch(value, error, why):
         (None, TypeError),
     ],
 )
-def test_a_limit_that_can_t_be_is_refused(limit, error):
+def test_invalid_limit_is_rejected(limit, error):
     with pytest.raises(error, match="limit of a concurrency key"):
         Concurrency("k", limit=limit)
 
 
-def test_supersedes_is_a_flag():
+def test_supersedes_must_be_a_bool():
     with pytest.raises(TypeError, match="supersedes must be True or False"):
         Concurrency("k", supersedes="yes")
 
 
-def test_the_dispatch_comes_before_the_task_and_that_before_the_queue(settings):
+def test_dispatch_overrides_task_and_task_overrides_queue(settings):
     settings.LEASEQUEUE = {"CONCURRENCY": 9, "QUEUES": {"mail": {"CONCURRENCY": 2}}}
 
     def found(task, **options):
@@ -146,7 +146,7 @@ def test_the_dispatch_comes_before_the_task_and_that_before_the_queue(settings):
 
 
 @pytest.mark.parametrize("wrong", [0, -1, True, "2", 1.5])
-def test_a_setting_that_can_t_be(settings, wrong):
+def test_invalid_concurrency_setting(settings, wrong):
     settings.LEASEQUEUE = {"QUEUES": {"mail": {"CONCURRENCY": wrong}}}
     assert [problem.id for problem in conf.problems()] in (["E003"], ["E004"])
     settings.LEASEQUEUE = {"CONCURRENCY": None}

@@ -1,4 +1,4 @@
-"""RETENTION and @task(retention=): what they may say, and what comes before what."""
+"""Tests for the valid values and precedence of RETENTION and @task(retention=...)."""
 
 from datetime import timedelta
 
@@ -12,28 +12,28 @@ from django_leasequeue.tasks import registry
 from tests.support.job_rows import temporary_task
 
 DAY = 24 * 3600
-ALL = sorted(FINAL)
+FINAL_STATUSES = sorted(FINAL)
 
 
-def of_all(rule):
-    return dict.fromkeys(ALL, rule)
+def for_all_statuses(rule):
+    return dict.fromkeys(FINAL_STATUSES, rule)
 
 
 def mine():
-    """A task."""
+    """Do nothing."""
 
 
 @pytest.mark.parametrize(
     "value, rules",
     [
-        (0, of_all(Rule(0))),
-        (60, of_all(Rule(60))),
-        (timedelta(days=2), of_all(Rule(2 * DAY))),
-        (None, of_all(Rule())),
-        ({"age": 60}, of_all(Rule(60))),
-        ({"age": None}, of_all(Rule())),
-        ({"count": 5}, of_all(Rule(None, 5))),
-        ({"age": timedelta(1), "count": 5}, of_all(Rule(DAY, 5))),
+        (0, for_all_statuses(Rule(0))),
+        (60, for_all_statuses(Rule(60))),
+        (timedelta(days=2), for_all_statuses(Rule(2 * DAY))),
+        (None, for_all_statuses(Rule())),
+        ({"age": 60}, for_all_statuses(Rule(60))),
+        ({"age": None}, for_all_statuses(Rule())),
+        ({"count": 5}, for_all_statuses(Rule(None, 5))),
+        ({"age": timedelta(1), "count": 5}, for_all_statuses(Rule(DAY, 5))),
         ({}, {}),
         ({"failed": None}, {Status.FAILED: Rule()}),
         (
@@ -42,7 +42,7 @@ def mine():
         ),
     ],
 )
-def test_what_may_be_said(settings, value, rules):
+def test_valid_retention_values(settings, value, rules):
     assert read("RETENTION", value) == rules
     settings.LEASEQUEUE = {"RETENTION": value, "QUEUES": {"mail": {"RETENTION": value}}}
     assert conf.problems() == []
@@ -78,10 +78,10 @@ def test_what_may_be_said(settings, value, rules):
         ({3: 1}, "E009", "unknown key '3'"),
     ],
 )
-def test_what_may_not(settings, value, id, words):
-    """Told by a check, when it is read, and when a task is decorated."""
-    for given in ({"RETENTION": value}, {"QUEUES": {"mail": {"RETENTION": value}}}):
-        settings.LEASEQUEUE = given
+def test_invalid_retention_values(settings, value, id, words):
+    """The value is rejected by the system check, on reading it, and by @task."""
+    for config in ({"RETENTION": value}, {"QUEUES": {"mail": {"RETENTION": value}}}):
+        settings.LEASEQUEUE = config
         [problem] = conf.problems()
         assert problem.id == id
         with pytest.raises(ImproperlyConfigured, match=words) as caught:
@@ -105,8 +105,8 @@ def test_defaults(settings):
     }
 
 
-def test_task_then_queue_then_project_then_default(settings):
-    """Status by status."""
+def test_precedence_is_task_then_queue_then_project_then_default(settings):
+    """The precedence applies to each status separately."""
     settings.LEASEQUEUE = {
         "RETENTION": {"failed": 3},
         "QUEUES": {"mail": {"RETENTION": {"succeeded": 2}}},
@@ -117,17 +117,17 @@ def test_task_then_queue_then_project_then_default(settings):
     assert (conf.retention("other"), conf.retention("mail")) == (other, mail)
     with temporary_task(mine, retention={"failed": 1}, aliases=["former"]) as task:
         for name in (task.name, "former"):
-            found = registry.retention(name, "mail")
-            assert found == {**mail, Status.FAILED: Rule(1)}
+            task_rules = registry.retention(name, "mail")
+            assert task_rules == {**mail, Status.FAILED: Rule(1)}
     assert registry.retention("unknown", "mail") == mail
     settings.LEASEQUEUE = {"QUEUES": {"mail": {"RETENTION": None}}}
-    assert conf.retention("mail") == of_all(Rule())
+    assert conf.retention("mail") == for_all_statuses(Rule())
 
 
-def test_none_of_a_task_keeps_its_jobs():
-    """As in the setting: not the same as saying nothing."""
+def test_task_retention_none_keeps_jobs_forever():
+    """As in the setting, None is different from omitting the option."""
     with temporary_task(mine, retention=None) as task:
-        assert registry.retention(task.name, "mail") == of_all(Rule())
+        assert registry.retention(task.name, "mail") == for_all_statuses(Rule())
     with temporary_task(mine) as task:
         assert registry.retention(task.name, "mail") == conf.retention("mail")
 

@@ -1,4 +1,4 @@
-"""worker.context: what a task sees of its run."""
+"""Tests for JobContext, which gives a task information about its current run."""
 
 import json
 import threading
@@ -14,7 +14,7 @@ from django_leasequeue.worker.context import JobContext
 from tests.support.task_runs import claimed, context_of
 
 
-def test_it_tells_the_job():
+def test_context_exposes_job_attributes():
     job = claimed(id=7, attempts=2, recoveries=1, claims=5, meta='{"tenant":"a"}')
     context = context_of(job)
     assert context.job_id == 7
@@ -36,7 +36,7 @@ def test_stopping_is_read_live(form):
     assert context.stopping is True
 
 
-def test_check_passes_while_the_lease_is_ours():
+def test_check_passes_while_the_lease_is_held():
     context = context_of(claimed())
     assert context.lease_lost is False
     assert context.check() is None
@@ -53,8 +53,8 @@ def test_check_raises_once_the_lease_is_lost():
     assert caught.value.job_id == 7
 
 
-def test_a_lease_that_must_be_over_is_lost_though_the_supervisor_could_not_tell(caplog):
-    """As after a suspend, when the task's thread is the first to run."""
+def test_expired_lease_is_lost_without_notice_from_the_supervisor(caplog):
+    """This happens after a system suspend, if the task's thread is the first to resume."""
     job = claimed(lease=300, buffer=30)
     context, running = context_of(job), HeldRuns()
     running.add([Run(job, None, context)])
@@ -63,7 +63,7 @@ def test_a_lease_that_must_be_over_is_lost_though_the_supervisor_could_not_tell(
     job.renewed_at = clock.now() - 271
     with pytest.raises(JobRunAborted, match="not be renewed in time"):
         context.check()
-    # The run no longer counts, whatever is heard later.
+    # A lost lease stays lost, even if a renewal is reported later.
     job.renewed_at = clock.now()
     assert context.lease_lost is True
     running.lose_overdue()
@@ -71,7 +71,7 @@ def test_a_lease_that_must_be_over_is_lost_though_the_supervisor_could_not_tell(
     assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
-def test_the_first_reason_stays():
+def test_first_reason_for_losing_the_lease_is_kept():
     context = context_of(claimed())
     context.lose("first")
     context.lose("second")
@@ -88,8 +88,8 @@ def test_a_cancel_is_seen_and_raised_by_check():
         context.check()
 
 
-def test_a_lost_lease_comes_before_a_cancel():
-    """The job is another worker's by now, so its cancel is that worker's affair."""
+def test_lost_lease_takes_precedence_over_cancellation():
+    """Another worker has the job by now, so that worker handles the cancellation."""
     context = context_of(claimed())
     context.cancel()
     context.lose("taken")
@@ -97,31 +97,31 @@ def test_a_lost_lease_comes_before_a_cancel():
         context.check()
 
 
-def test_progress_is_handed_on_as_json():
-    context, told = context_of(claimed()), []
-    context.progress(1)  # no listener yet
-    context.on_progress = told.append
+def test_progress_is_forwarded_as_json():
+    context, reports = context_of(claimed()), []
+    context.progress(1)  # There is no listener yet.
+    context.on_progress = reports.append
     context.progress(1, 4, "rows")
-    assert json.loads(told[0]) == {"done": 1, "total": 4, "text": "rows"}
+    assert json.loads(reports[0]) == {"done": 1, "total": 4, "text": "rows"}
     with pytest.raises(TypeError, match=r"progress\.done is of type complex"):
         context.progress(1j)
 
 
-def test_no_words_of_progress_fail_a_job():
-    """Nor do numbers of other classes, or none that JSON has."""
-    context, told = context_of(claimed()), []
-    context.on_progress = told.append
+def test_unstorable_progress_is_sanitized():
+    """Unstorable text, NaN and other numeric types are converted and don't fail the job."""
+    context, reports = context_of(claimed()), []
+    context.on_progress = reports.append
     context.progress(Decimal("1.5"), float("nan"), "a\0b\ud800")
-    context.progress(True, Numpyish(7), gettext_lazy("Yes"))
+    context.progress(True, NumpyLikeInteger(7), gettext_lazy("Yes"))
     context.progress(1, text="é\0" * 9000)
-    first, second, third = map(json.loads, told)
+    first, second, third = map(json.loads, reports)
     assert first == {"done": 1.5, "total": None, "text": "a\ufffdb\ufffd"}
     assert second == {"done": 1, "total": 7, "text": "Yes"}
     assert "characters cut" in third["text"]
 
 
-class Numpyish:
-    """A number as NumPy has them."""
+class NumpyLikeInteger:
+    """An integer-like object that, like NumPy's integers, isn't a subclass of int."""
 
     def __init__(self, value):
         self.value = value

@@ -1,4 +1,4 @@
-"""worker.database: sitting out trouble with the database."""
+"""Tests for how a worker backs off and retries after database errors."""
 
 import logging
 
@@ -11,37 +11,37 @@ from tests.support.job_rows import deadlock
 
 
 @pytest.fixture
-def lines(caplog):
+def log_lines(caplog):
     caplog.set_level(logging.DEBUG, "django_leasequeue.worker")
     return lambda: [(r.levelname, r.getMessage()) for r in caplog.records]
 
 
-def test_098_an_outage_is_told_once_and_again_when_it_is_over(lines):
+def test_outage_is_logged_at_its_start_and_end(log_lines):
     outage = DatabaseRetry("claim jobs", "default")
     pauses = [outage.failed(OperationalError("refused")) for _ in range(20)]
     outage.worked()
     outage.worked()
     assert pauses[0] <= 0.1
     assert 2.5 <= pauses[-1] <= 5
-    assert [level for level, _ in lines()] == ["WARNING", "WARNING"]
-    assert "Cannot claim jobs, retrying" in lines()[0][1]
-    assert "refused" in lines()[0][1]
-    assert "after 20 tries" in lines()[1][1]
+    assert [level for level, _ in log_lines()] == ["WARNING", "WARNING"]
+    assert "Cannot claim jobs, retrying" in log_lines()[0][1]
+    assert "refused" in log_lines()[0][1]
+    assert "after 20 tries" in log_lines()[1][1]
 
 
-def test_a_long_outage_is_told_again(lines, monkeypatch):
+def test_long_outage_is_logged_repeatedly(log_lines, monkeypatch):
     monkeypatch.setattr(database, "_LOG_EVERY", 0)
     outage = DatabaseRetry("claim jobs", "default")
     outage.failed(OperationalError("refused"))
     outage.failed(OperationalError("refused"))
-    assert len(lines()) == 2
+    assert len(log_lines()) == 2
 
 
-def test_010_passing_trouble_is_quiet_and_short(lines):
+def test_deadlock_is_retried_quickly_and_logged_at_debug_level(log_lines):
     outage = DatabaseRetry("claim jobs", "default")
     assert outage.failed(deadlock()) <= 0.01
     outage.worked()
-    assert [level for level, _ in lines()] == ["DEBUG"]
+    assert [level for level, _ in log_lines()] == ["DEBUG"]
 
 
 def test_the_broken_connection_is_closed(monkeypatch):
@@ -51,7 +51,7 @@ def test_the_broken_connection_is_closed(monkeypatch):
     assert closed
 
 
-def test_a_connection_that_can_not_even_be_closed_is_no_matter(monkeypatch):
+def test_error_while_closing_the_connection_is_ignored(monkeypatch):
     def close():
         raise OperationalError("gone")
 
@@ -59,7 +59,7 @@ def test_a_connection_that_can_not_even_be_closed_is_no_matter(monkeypatch):
     assert DatabaseRetry("claim jobs", "default").failed(OperationalError("gone")) > 0
 
 
-def test_152_statements_that_debug_keeps_are_forgotten():
+def test_debug_query_log_is_cleared():
     connections["default"].queries_log.append({"sql": "SELECT", "time": "0"})
     DatabaseRetry("claim jobs", "default").worked()
     assert not connections["default"].queries_log

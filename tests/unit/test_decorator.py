@@ -1,4 +1,4 @@
-"""The decorator, and the methods of a task that need no database."""
+"""Tests for the @task decorator and the Task methods that don't need a database."""
 
 import asyncio
 import copy
@@ -20,19 +20,19 @@ from tests.tasks import add
 
 
 @pytest.fixture(autouse=True)
-def own_tasks():
-    """What a test registers is forgotten after it."""
+def isolate_registry():
+    """Unregister the tasks that a test defines."""
     with mock.patch.dict(registry._tasks):
         yield
 
 
 def test_call_runs_the_function():
-    """A task called is the plain function, here and now."""
+    """Calling a task runs its function immediately, without creating a job."""
     assert add(1, 2) == add(1, b=2) == 3
 
 
 def test_bare_decorator():
-    """@task takes every default, and the dotted path for a name."""
+    """@task without arguments uses the defaults, and the function's dotted path as name."""
 
     @task
     def send():
@@ -41,26 +41,28 @@ def test_bare_decorator():
     assert isinstance(send, Task)
     assert send.name == f"{__name__}.test_bare_decorator.<locals>.send"
     assert registry.get(send.name) is send.options
-    made = send.options
-    assert (made.queue, made.priority, made.max_attempts) == ("default", 0, None)
-    assert not made.atomic
-    assert not made.takes_context
+    options = send.options
+    assert (options.queue, options.priority, options.max_attempts) == (
+        "default",
+        0,
+        None,
+    )
+    assert not options.atomic
+    assert not options.takes_context
 
 
 def test_decorator_with_options():
-    """@task(...) sets what is given."""
-
     @task(name="shop.send", queue="mail", priority=5, max_attempts=3, aliases=("old",))
     def send():
         pass
 
-    made = send.options
-    assert (made.name, made.queue, made.priority) == ("shop.send", "mail", 5)
-    assert registry.get("old") is made
+    options = send.options
+    assert (options.name, options.queue, options.priority) == ("shop.send", "mail", 5)
+    assert registry.get("old") is options
 
 
 def test_unknown_option():
-    """A misspelt option is an error, not a default in silence."""
+    """A misspelled option raises an error instead of being silently ignored."""
     with pytest.raises(TypeError, match="max_tries"):
         task(max_tries=3)(lambda: None)
 
@@ -74,8 +76,8 @@ def test_wrong_options():
         task(concurrency=3, name="c")(lambda: None)
 
 
-def test_looks_like_its_function():
-    """Name, module, docstring and signature are the function's, for help() and tools."""
+def test_task_copies_function_metadata():
+    """A task has its function's name, module, docstring and signature, for introspection."""
 
     @task
     def send(order_id):
@@ -90,58 +92,61 @@ def test_looks_like_its_function():
 
 
 def test_async_function():
-    """Calling an async task gives its coroutine."""
+    """Calling an async task returns a coroutine."""
 
     async def double(number):
         return 2 * number
 
-    with temporary_task(double) as made:
-        assert made.options.is_async
-        assert asyncio.run(made(4)) == 8
+    with temporary_task(double) as async_task:
+        assert async_task.options.is_async
+        assert asyncio.run(async_task(4)) == 8
 
 
-def test_it_is_pickled_and_copied_as_its_function():
-    """Its name leads to the very object, as a process pool needs it; else the registered one."""
-    for again in (pickle.loads(pickle.dumps(add)), copy.deepcopy({"a": add})["a"]):
-        assert again is add
+def test_task_is_pickled_and_copied_by_reference():
+    """Unpickling finds the same object by import path, or else by its registered name.
+
+    A process pool needs this to call a task.
+    """
+    for restored in (pickle.loads(pickle.dumps(add)), copy.deepcopy({"a": add})["a"]):
+        assert restored is add
     assert pickle.loads(pickle.dumps(partial(add, 1)))(2) == 3
     assert pickle.loads(pickle.dumps(add.using(queue="mail"))).spec(1, 2).task is add
-    # No name of a module leads to this one.
+    # This task can't be imported from a module, so it's looked up in the registry.
     inner = task(name="inner", takes_context=True)(lambda context, n: n)
-    again = pickle.loads(pickle.dumps(inner))
-    assert (type(again), again.options) == (type(inner), inner.options)
-    assert again(None, 7) == 7
+    restored = pickle.loads(pickle.dumps(inner))
+    assert (type(restored), restored.options) == (type(inner), inner.options)
+    assert restored(None, 7) == 7
 
 
-def test_an_async_task_is_known_as_such():
-    """Those who ask before the call: Django for a signal's receivers, and async_to_sync."""
-    sold, told = Signal(), []
+def test_async_task_is_detected_as_a_coroutine_function():
+    """Django's signals and async_to_sync() check this before they call the task."""
+    sold, senders = Signal(), []
 
     @receiver(sold)
     @task
     async def tell(sender, **kwargs):
-        told.append(sender)
+        senders.append(sender)
 
     class Teller:
         async def __call__(self, sender):
-            told.append(sender)
+            senders.append(sender)
 
     teller = task(name="teller")(Teller())
     sold.send("a")
     async_to_sync(tell)("b")
     async_to_sync(teller)("c")
-    assert told == ["a", "b", "c"]
+    assert senders == ["a", "b", "c"]
     assert task(name="again")(tell).options.is_async and teller.options.is_async
     assert not iscoroutinefunction(add)
 
 
-def test_what_the_function_says_of_itself():
-    """Attributes that others have set on it, such as the permissions that an action needs."""
+def test_task_exposes_function_attributes():
+    """Attributes set by other decorators, such as @admin.action, stay accessible."""
 
     @task
     @admin.action(permissions=["change"], description="Send them")
     def send(modeladmin, request, queryset: list):
-        """See ModelAdmin."""
+        """An admin action that does nothing."""
 
     send.options.func.dispatch = "hidden"
     assert send.allowed_permissions == ["change"]
@@ -152,8 +157,8 @@ def test_what_the_function_says_of_itself():
         _ = send.nothing
 
 
-def test_what_has_no_name_of_its_own():
-    """A partial becomes a task under the name that it is given."""
+def test_callable_without_a_name_needs_an_explicit_one():
+    """A functools.partial has no `__name__`, so @task needs the `name` option."""
     with pytest.raises(TypeError, match=r"pass one to @task: name='shop\.send'"):
         task(partial(add, 1))
     plus_one = task(name="plus_one")(partial(add.__wrapped__, 1))
@@ -176,20 +181,20 @@ def test_spec_with_options():
 
 
 @pytest.mark.parametrize("option", ["tries", "args", "kwargs", "task"])
-def test_using_refuses_unknown_options(option):
-    """A misspelt option is told at once, and arguments go into the call."""
+def test_using_rejects_unknown_options(option):
+    """using() rejects misspelled options immediately. Task arguments belong in the call."""
     with pytest.raises(TypeError, match=f"no dispatch option {option}"):
         add.using(**{option: 1})
 
 
-def test_a_spec_has_no_database():
-    """dispatch_many decides for all of its specs, so one with a database of its own is refused."""
+def test_spec_rejects_the_database_option():
+    """dispatch_many() uses one database for all specs, so a spec can't choose its own."""
     with pytest.raises(TypeError, match=r"Job\.objects\.using"):
         add.using(database="other").spec(1, 2)
 
 
-def test_using_adds_to_what_a_bound_task_has():
-    """The newer option counts, and a bound task is not changed by those made from it."""
+def test_chained_using_calls_merge_options():
+    """The latest value of an option wins, and using() doesn't mutate the bound task."""
     mail = add.using(queue="mail", priority=5, meta={"a": 1})
     urgent = mail.using(priority=50, delay=3)
     spec = urgent.using(max_attempts=2).spec(1, 2)
@@ -200,8 +205,8 @@ def test_using_adds_to_what_a_bound_task_has():
         mail.using(dely=3)
 
 
-def test_of_a_delay_and_a_time_the_newer_counts():
-    """Both at once are refused by a dispatch."""
+def test_latest_of_delay_and_run_at_wins():
+    """using() drops the earlier option, because dispatch() rejects the two together."""
     at = datetime(2026, 7, 1, tzinfo=UTC)
     spec = add.using(delay=3, queue="mail").using(run_at=at).spec(1, 2)
     assert (spec.delay, spec.run_at, spec.queue) == (None, at, "mail")
@@ -210,18 +215,17 @@ def test_of_a_delay_and_a_time_the_newer_counts():
 
 
 def test_a_bound_task_keeps_its_database():
-    """So that a spec made from it is refused still."""
+    """The database survives a further using(), so spec() still rejects it."""
     with pytest.raises(TypeError, match=r"Job\.objects\.using"):
         add.using(database="other").using(queue="mail").spec(1, 2)
 
 
-def test_using_leaves_the_task_alone():
-    """A bound task's options are its own."""
+def test_using_does_not_mutate_the_task():
     add.using(queue="mail")
     assert add.spec(1, 2).queue is None
 
 
-def test_a_misspelt_option_is_told_with_the_one_that_was_meant():
+def test_misspelled_option_gets_a_suggestion():
     with pytest.raises(
         TypeError, match=r"@task has no option takes. Valid choices are ali"
     ):
@@ -234,8 +238,8 @@ def test_a_misspelt_option_is_told_with_the_one_that_was_meant():
         add.using(dely=3)
 
 
-def test_an_option_of_other_queues_is_told_by_its_name_here():
-    """By the spelling, `max_retries` would be `max_recoveries`, which retries nothing."""
+def test_celery_option_name_suggests_the_equivalent():
+    """By spelling alone, `max_retries` would wrongly suggest `max_recoveries`."""
     with pytest.raises(
         TypeError, match=r"Did you mean 'max_attempts'\? It includes the"
     ):
@@ -248,7 +252,7 @@ def test_an_option_of_other_queues_is_told_by_its_name_here():
         task(countdown=3)
 
 
-def test_what_other_queues_call_a_dispatch_is_told():
+def test_celery_method_name_suggests_the_equivalent():
     with pytest.raises(AttributeError, match=r"no attribute 'delay'. Its dispatch\(\)"):
         add.delay(1, 2)
     with pytest.raises(AttributeError, match=r"'apply_async'. using\(delay=60"):

@@ -1,4 +1,4 @@
-"""Dedup: what may be asked, and what it means."""
+"""Tests for the validation and meaning of Dedup's arguments."""
 
 from datetime import timedelta
 
@@ -20,8 +20,8 @@ from django_leasequeue.validation import check_text
         ({"ttl": 60, "until": "removed"}, "removed"),
     ],
 )
-def test_hold(options, hold):
-    """Without a window the id is held until the job has finished; `ttl` alone holds it alone."""
+def test_hold_follows_from_ttl_and_until(options, hold):
+    """By default the id is held until the job finishes. With only `ttl`, it's held that long."""
     assert Dedup("k", **options).hold == hold
 
 
@@ -33,15 +33,13 @@ def test_window(ttl):
 
 
 @pytest.mark.parametrize("ttl", [0, 0.0, -1, timedelta(0), timedelta(seconds=-1)])
-def test_a_window_has_a_length(ttl):
-    """A window of nothing, or one that ends before it starts, is refused."""
+def test_ttl_must_be_positive(ttl):
     with pytest.raises(ValueError, match="ttl must be"):
         Dedup("k", ttl=ttl)
 
 
 @pytest.mark.parametrize("ttl", [float("nan"), float("inf"), 1e300])
-def test_a_window_ends(ttl):
-    """Neither is one without an end, or beyond every calendar."""
+def test_ttl_must_be_finite_and_in_range(ttl):
     with pytest.raises(ValueError, match="ttl must be"):
         Dedup("k", ttl=ttl)
 
@@ -53,8 +51,8 @@ def test_ttl_is_a_duration(ttl):
         Dedup("k", ttl=ttl)
 
 
-def test_until_is_one_of_two_words():
-    """Another word is refused, with the words that exist."""
+def test_until_must_be_finished_or_removed():
+    """The error for any other value lists the valid ones."""
     with pytest.raises(ValueError, match="'finished' or 'removed', not 'done'"):
         Dedup("k", until="done")
 
@@ -65,8 +63,8 @@ def test_extend_needs_a_window():
         Dedup("k", extend=True)
 
 
-def test_postpone_goes_with_replace():
-    """postpone says what replace replaces, so it means nothing alone."""
+def test_postpone_requires_replace():
+    """`postpone` modifies what `replace` does, so it has no meaning on its own."""
     with pytest.raises(ValueError, match="postpone needs replace"):
         Dedup("k", postpone=True)
     assert Dedup("k", replace=True, postpone=True).postpone
@@ -75,13 +73,13 @@ def test_postpone_goes_with_replace():
 @pytest.mark.parametrize(
     "value", ["k", "k" * MAX_LENGTH, "\U0001f4a9" * MAX_LENGTH, " ", "a\nb", "é"]
 )
-def test_ids_that_fit(value):
-    """1 to 510 characters, of whatever number of bytes; blanks and line ends are text."""
+def test_valid_ids(value):
+    """An id has 1 to 510 characters, regardless of bytes. Whitespace is allowed."""
     assert Dedup(value).id == value
 
 
-def test_116_nul_in_a_dedup_id():
-    """PostgreSQL alone would refuse it, so it is refused everywhere."""
+def test_nul_in_id_is_rejected():
+    """Only PostgreSQL can't store NUL, but it's rejected everywhere for consistency."""
     with pytest.raises(ValueError, match="contains a NUL"):
         Dedup("a\x00b")
 
@@ -94,20 +92,20 @@ def test_116_nul_in_a_dedup_id():
         ("a\ud83d", "unpaired surrogate"),
     ],
 )
-def test_ids_that_do_not_fit(value, words):
-    """What some database would refuse or cut is a ValueError that says why."""
+def test_unstorable_ids_are_rejected(value, words):
+    """An id that a database would reject or truncate raises a descriptive ValueError."""
     with pytest.raises(ValueError, match=words):
         Dedup(value)
 
 
 @pytest.mark.parametrize("value", [None, 7, b"k", ["k"]])
-def test_an_id_is_text(value):
-    """Numbers are not turned into text, since 7 and "7" would then be one id."""
+def test_id_must_be_a_string(value):
+    """Numbers aren't converted to strings, since 7 and "7" would then be the same id."""
     with pytest.raises(TypeError, match="dedup id must be a str"):
         Dedup(value)
 
 
-def test_check_text_names_what_is_wrong():
-    """The message names the thing and, if short, shows it."""
+def test_string_validation_error_names_the_field():
+    """The message names the field and includes its value if that is short."""
     with pytest.raises(ValueError, match=r"The queue 'a\\x00' contains a NUL"):
         check_text("queue", "a\x00", 100)

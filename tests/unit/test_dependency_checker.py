@@ -1,4 +1,4 @@
-"""When a process looks at the groups that jobs wait for."""
+"""Tests for when a process checks the groups that jobs are waiting for."""
 
 import pytest
 
@@ -7,8 +7,8 @@ from django_leasequeue.worker.child.dependency_checker import GroupChecker
 from django_leasequeue.workflows.groups import GroupCheck
 
 
-class Clock:
-    """A clock that goes on when it is told to."""
+class ManualClock:
+    """A clock that only advances when a test changes `time`."""
 
     def __init__(self):
         self.time = 1000.0
@@ -19,14 +19,18 @@ class Clock:
 
 @pytest.fixture
 def clock(monkeypatch):
-    clock = Clock()
+    clock = ManualClock()
     monkeypatch.setattr(dependency_checker, "clock", clock)
     return clock
 
 
 @pytest.fixture
-def looks(clock, monkeypatch):
-    """GroupChecker whose looks find the next of `looks.found`, or fail by it."""
+def checker(clock, monkeypatch):
+    """Return a DependencyChecker whose database query is faked.
+
+    Each check returns the next item of `found`, or raises it if it's an exception.
+    `made` counts the checks.
+    """
     looks = GroupChecker("default")
     looks.found, looks.made = [], 0
 
@@ -50,35 +54,35 @@ def looks(clock, monkeypatch):
     return looks
 
 
-def test_at_the_start_and_then_now_and_again(looks, clock):
-    assert looks.due_in <= 0
-    assert looks.look() == 0
-    assert 8 <= looks.due_in <= 10
+def test_checks_at_startup_and_then_periodically(checker, clock):
+    assert checker.due_in <= 0
+    assert checker.look() == 0
+    assert 8 <= checker.due_in <= 10
 
 
-def test_outcomes_are_a_cause_but_once_a_second(looks, clock):
-    """However many there are, while no job waits for a group."""
-    looks.look()
-    looks.has_cause = True
-    assert 0 < looks.due_in <= 1
+def test_job_outcomes_trigger_at_most_one_check_per_second(checker, clock):
+    """While no job waits for a group, the number of outcomes makes no difference."""
+    checker.look()
+    checker.has_cause = True
+    assert 0 < checker.due_in <= 1
     clock.time += 1
-    assert looks.due_in <= 0
-    looks.look()
-    assert looks.due_in > 1
-    assert looks.made == 2
+    assert checker.due_in <= 0
+    checker.look()
+    assert checker.due_in > 1
+    assert checker.made == 2
 
 
-def test_while_jobs_wait_it_looks_sooner(looks, clock):
-    looks.found = [GroupCheck(0, others_wait=True)]
-    looks.look()
-    looks.has_cause = True
-    assert 0 < looks.due_in < 0.2
+def test_checks_sooner_while_jobs_are_waiting(checker, clock):
+    checker.found = [GroupCheck(0, others_wait=True)]
+    checker.look()
+    checker.has_cause = True
+    assert 0 < checker.due_in < 0.2
 
 
-def test_a_failed_look_is_made_up_for(looks, clock):
-    looks.found = [ZeroDivisionError(), GroupCheck(3, others_wait=False)]
-    assert looks.look() == 0
-    assert looks.has_cause
-    assert 0 < looks.due_in <= 6
-    assert looks.look() == 3
-    assert not looks.has_cause
+def test_failed_check_is_retried(checker, clock):
+    checker.found = [ZeroDivisionError(), GroupCheck(3, others_wait=False)]
+    assert checker.look() == 0
+    assert checker.has_cause
+    assert 0 < checker.due_in <= 6
+    assert checker.look() == 3
+    assert not checker.has_cause

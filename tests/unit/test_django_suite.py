@@ -1,4 +1,4 @@
-"""The table of Django's tests and those here that stand for them is true."""
+"""Tests for the table that maps Django's django.tasks tests to their equivalents here."""
 
 import re
 
@@ -7,7 +7,7 @@ import pytest
 from tests.support.django_suite import FILES, SUITE, Left
 from tests.support.processes import ROOT
 
-STANDING = sorted(
+EQUIVALENT_TESTS = sorted(
     {
         one
         for tests in SUITE.values()
@@ -17,14 +17,14 @@ STANDING = sorted(
 )
 
 
-@pytest.mark.parametrize("one", STANDING)
-def test_it_exists(one):
+@pytest.mark.parametrize("one", EQUIVALENT_TESTS)
+def test_equivalent_test_exists(one):
     file, _, name = one.partition("::")
     assert re.search(rf"^def {name}\(", (ROOT / FILES[file]).read_text(), re.M)
 
 
-def test_none_is_forgotten():
-    """Django 6.1 has so many."""
+def test_table_covers_all_django_tests():
+    """The expected numbers are those of Django 6.1's test suite."""
     numbers = {
         name: len(tests) for name, tests in SUITE.items() if "django-" not in name
     }

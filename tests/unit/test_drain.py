@@ -1,4 +1,4 @@
-"""worker.drain: counts, and how a drain shows them."""
+"""Tests for how a drain counts job outcomes and displays its progress."""
 
 import contextlib
 import io
@@ -30,24 +30,24 @@ def test_a_bar_is_for_terminals_only(stream):
     assert isinstance(display, ProgressBar if stream is Terminal else ProgressLines)
 
 
-def test_lines_tell_the_start_the_counts_and_the_end(monkeypatch):
+def test_lines_report_the_start_the_counts_and_the_end(monkeypatch):
     stream = io.StringIO()
     monkeypatch.setattr(drain, "_LINE_EVERY", 0)
-    counting = DrainProgress(drain_display(3, stream))
-    counting.add(log.FAILED)
-    counting.add(log.SUCCEEDED)
-    counting.close("1 in paused queues (\x1b[2J).")
+    progress = DrainProgress(drain_display(3, stream))
+    progress.add(log.FAILED)
+    progress.add(log.SUCCEEDED)
+    progress.close("1 in paused queues (\x1b[2J).")
     assert stream.getvalue().splitlines() == [
         "Draining: 3 jobs are due.",
         "So far: 1 failed.",
         "So far: 1 succeeded, 1 failed.",
         r"Drained: 1 succeeded, 1 failed. 1 in paused queues (\x1b[2J).",
     ]
-    assert counting.failed == 1
+    assert progress.failed == 1
 
 
-class Meeting(Counter):
-    """Counts that two threads read at the same time, if they can."""
+class RacingCounter(Counter):
+    """A Counter that provokes a race: each read waits briefly for a second thread's read."""
 
     barrier = threading.Barrier(2)
 
@@ -58,29 +58,29 @@ class Meeting(Counter):
         return count
 
 
-def test_two_threads_count_two():
-    counting = DrainProgress()
-    counting.counts = Meeting()
-    together(2, lambda _: counting.add(log.SUCCEEDED))
-    assert dict(counting.counts) == {log.SUCCEEDED: 2}
+def test_counting_is_thread_safe():
+    progress = DrainProgress()
+    progress.counts = RacingCounter()
+    together(2, lambda _: progress.add(log.SUCCEEDED))
+    assert dict(progress.counts) == {log.SUCCEEDED: 2}
 
 
-def test_lines_are_few():
+def test_progress_lines_are_throttled():
     stream = io.StringIO()
-    counting = DrainProgress(ProgressLines(100, stream))
+    progress = DrainProgress(ProgressLines(100, stream))
     for _ in range(100):
-        counting.add(log.SUCCEEDED)
-    counting.close()
+        progress.add(log.SUCCEEDED)
+    progress.close()
     assert len(stream.getvalue().splitlines()) == 2
 
 
-def test_an_empty_drain_says_so():
+def test_empty_drain_reports_nothing_was_due():
     stream = io.StringIO()
     DrainProgress(ProgressLines(0, stream)).close()
     assert stream.getvalue().splitlines()[-1] == "Drained: nothing was due."
 
 
-def test_a_drain_that_is_stopped_before_a_job_has_ended_says_so():
+def test_drain_stopped_early_reports_that_no_job_ended():
     stream = io.StringIO()
     DrainProgress(ProgressLines(3, stream)).close("Still waiting: 3 jobs: 3 due.")
     assert stream.getvalue().splitlines()[-1] == (
@@ -89,17 +89,17 @@ def test_a_drain_that_is_stopped_before_a_job_has_ended_says_so():
 
 
 def test_a_bar_counts_runs():
-    """A job that is retried and ends in the same drain has two."""
+    """A job that is retried and finishes within the same drain counts as two runs."""
     stream = io.StringIO()
-    counting = DrainProgress(ProgressBar(1, stream))
-    counting.add(log.RETRIED)
-    counting.add(log.SUCCEEDED)
-    counting.close()
+    progress = DrainProgress(ProgressBar(1, stream))
+    progress.add(log.RETRIED)
+    progress.add(log.SUCCEEDED)
+    progress.close()
     assert "2/2 runs" in stream.getvalue()
 
 
 @pytest.mark.parametrize("display", [ProgressBar, ProgressLines])
-def test_the_end_tells_what_still_waits(display):
+def test_final_line_reports_jobs_still_waiting(display):
     stream = io.StringIO()
     DrainProgress(display(0, stream)).close("Still waiting: 1 job.")
     assert stream.getvalue().splitlines()[-1].endswith("Still waiting: 1 job.")
@@ -108,7 +108,7 @@ def test_the_end_tells_what_still_waits(display):
 @pytest.mark.parametrize(
     ("number", "line"), [(0, "0 jobs are"), (1, "1 job is"), (2, "2 jobs are")]
 )
-def test_one_job_is_no_plural(number, line):
+def test_job_count_is_pluralized(number, line):
     stream = io.StringIO()
     ProgressLines(number, stream)
     assert stream.getvalue() == f"Draining: {line} due.\n"
@@ -116,41 +116,41 @@ def test_one_job_is_no_plural(number, line):
 
 def test_the_bar_grows_by_jobs_that_were_not_due_at_the_start():
     stream = Terminal()
-    counting = DrainProgress(ProgressBar(1, stream))
+    progress = DrainProgress(ProgressBar(1, stream))
     for _ in range(3):
-        counting.add(log.SUCCEEDED)
-    counting.close()
+        progress.add(log.SUCCEEDED)
+    progress.close()
     assert "3/3" in stream.getvalue()
     assert "3 succeeded" in stream.getvalue()
 
 
-def test_a_terminal_that_is_gone_stops_nothing():
+def test_closed_terminal_does_not_stop_the_drain():
     class Gone:
         def show(self, counts, left=""):
             raise OSError("gone")
 
         close = show
 
-    counting = DrainProgress(Gone())
-    counting.add(log.FAILED)
-    counting.close()
-    assert counting.failed == 1
+    progress = DrainProgress(Gone())
+    progress.add(log.FAILED)
+    progress.close()
+    assert progress.failed == 1
 
 
-def test_who_waits_at_a_terminal_is_told_wherever_the_log_goes(monkeypatch, caplog):
+def test_messages_reach_the_terminal_regardless_of_logging(monkeypatch, caplog):
     terminal = Terminal()
     monkeypatch.setattr(sys, "stderr", terminal)
-    counting = DrainProgress(drain_display(3, terminal))
-    shown = terminal.getvalue()
+    progress = DrainProgress(drain_display(3, terminal))
+    previous_output = terminal.getvalue()
     with caplog.at_level(logging.INFO, "django_leasequeue"):
-        counting.tell("The worker stops.")
-        assert terminal.getvalue() == shown
-        counting.tell("The worker stops.", "[2] jobs run.", running=2)
+        progress.tell("The worker stops.")
+        assert terminal.getvalue() == previous_output
+        progress.tell("The worker stops.", "[2] jobs run.", running=2)
         assert "The worker stops. [2] jobs run." in terminal.getvalue()
         assert caplog.records[-1].running == 2
-        # Once is enough.
-        shown, handler = terminal.getvalue(), logging.StreamHandler(terminal)
+        # If the log already goes to the terminal, the message isn't printed twice.
+        previous_output, handler = terminal.getvalue(), logging.StreamHandler(terminal)
         monkeypatch.setattr(log.logger.logger, "handlers", [handler])
-        counting.tell("The worker stops.", "Soon.")
-        assert terminal.getvalue() == f"{shown}The worker stops. Soon.\n"
-    counting.close()
+        progress.tell("The worker stops.", "Soon.")
+        assert terminal.getvalue() == f"{previous_output}The worker stops. Soon.\n"
+    progress.close()

@@ -1,4 +1,4 @@
-"""Text made fit for storing."""
+"""Tests for clean_text(), which sanitizes and truncates strings for storage."""
 
 import json
 import re
@@ -13,8 +13,8 @@ texts = st.text(st.characters()) | st.text("a\0\ud800\udfff😀é\n", max_size=3
 
 
 @given(texts, st.integers(0, 400))
-def test_clean_text_fits_and_every_database_takes_it(text, max_chars):
-    """No NUL, no lone surrogate, and never longer than asked."""
+def test_clean_text_is_bounded_and_storable(text, max_chars):
+    """The result has no NUL or lone surrogate, and at most `max_chars` characters."""
     clean = clean_text(text, max_chars)
     assert len(clean) <= max_chars
     assert "\0" not in clean
@@ -22,8 +22,8 @@ def test_clean_text_fits_and_every_database_takes_it(text, max_chars):
 
 
 @given(texts)
-def test_clean_text_keeps_what_it_can(text):
-    """Text that fits keeps each character that can be stored, at its place."""
+def test_clean_text_preserves_storable_characters(text):
+    """If no truncation is needed, every storable character keeps its position."""
     clean = clean_text(text, len(text))
     assert len(clean) == len(text)
     for before, after in zip(text, clean, strict=True):
@@ -33,31 +33,31 @@ def test_clean_text_keeps_what_it_can(text):
 
 @given(texts, st.integers(0, 400), st.integers(2, 400))
 def test_clean_text_fits_in_bytes_too(text, max_chars, max_bytes):
-    """As ASCII JSON, the text is never longer than the bytes asked for."""
+    """Encoded as ASCII JSON, the result is at most `max_bytes` long."""
     clean = clean_text(text, max_chars, max_bytes)
     assert len(clean) <= max_chars
     assert len(json.dumps(clean)) <= max_bytes
 
 
-def test_clean_text_says_how_much_is_gone():
-    """The head and the tail stay, and the mark counts what was between them."""
+def test_clean_text_reports_the_number_of_characters_cut():
+    """The start and end are kept, and a marker counts the characters removed between them."""
     text = "head" + "x" * 10_000_000 + "tail"
     clean = clean_text(text, 10_000)
-    found = re.fullmatch(r"(headx+)… \(([\d,]+) characters cut\) …(x+tail)", clean)
-    before, count, after = found.groups()
+    match = re.fullmatch(r"(headx+)… \(([\d,]+) characters cut\) …(x+tail)", clean)
+    before, count, after = match.groups()
     assert len(before) + len(after) + int(count.replace(",", "")) == len(text)
     assert abs(len(before) - len(after)) <= 1
     assert 9_990 <= len(clean) <= 10_000
 
 
 @pytest.mark.parametrize("max_chars", [0, 1, 5])
-def test_clean_text_without_room_for_a_mark(max_chars):
-    """Where not even the mark fits, the head alone stays."""
+def test_clean_text_limit_shorter_than_the_marker(max_chars):
+    """If the truncation marker doesn't fit, only the start of the string is kept."""
     assert clean_text("abcdefgh" * 10, max_chars) == "abcde"[:max_chars]
 
 
-def test_clean_text_is_plain():
-    """A subclass of str, whatever it says of itself, becomes a plain str."""
+def test_clean_text_returns_a_plain_str():
+    """A str subclass is converted to a plain str, ignoring its overridden methods."""
 
     class Odd(str):
         __slots__ = ()

@@ -1,4 +1,4 @@
-"""The example project has tests of its own, which use the test kit, and pass."""
+"""Run the example project's own tests, which use this package's testing helpers."""
 
 import os
 import subprocess
@@ -7,13 +7,13 @@ import sys
 from tests.support.processes import ROOT
 
 
-def test_the_shops_tests():
+def test_example_project_tests_pass():
     command = [sys.executable, "-W", "error", "manage.py", "test", "shop"]
-    names = {"DJANGO_SETTINGS_MODULE": "config.settings", "PYTHONPATH": str(ROOT)}
+    variables = {"DJANGO_SETTINGS_MODULE": "config.settings", "PYTHONPATH": str(ROOT)}
     process = subprocess.run(
         command,
         cwd=ROOT / "example_project",
-        env={**os.environ, **names},
+        env={**os.environ, **variables},
         capture_output=True,
         text=True,
     )

@@ -1,4 +1,4 @@
-"""The package's errors: facts as attributes, sentences that say what to do."""
+"""Tests for the attributes and messages of the package's exceptions."""
 
 import copy
 import inspect
@@ -36,52 +36,52 @@ EXAMPLES = [
     exceptions.Cancel("no longer wanted"),
     exceptions.Snooze(delay=5),
 ]
-each = pytest.mark.parametrize(
+for_each_example = pytest.mark.parametrize(
     "error", EXAMPLES, ids=lambda error: type(error).__name__
 )
 
 
 def test_every_error_has_an_example():
-    """All classes of the module are looked at below, and have one base."""
+    """EXAMPLES covers every exception class, and all derive from LeaseQueueError."""
     classes = {
-        found
-        for _, found in inspect.getmembers(exceptions, inspect.isclass)
-        if found.__module__ == exceptions.__name__
+        cls
+        for _, cls in inspect.getmembers(exceptions, inspect.isclass)
+        if cls.__module__ == exceptions.__name__
     }
     assert {type(error) for error in EXAMPLES} == classes - {LeaseQueueError}
-    assert all(issubclass(found, LeaseQueueError) for found in classes)
+    assert all(issubclass(cls, LeaseQueueError) for cls in classes)
 
 
-@each
-def test_every_fact_is_in_the_message(error):
-    """Whatever is an attribute is also told, unless it is only for the queue, or too long."""
+@for_each_example
+def test_message_includes_every_attribute(error):
+    """The exceptions are `delay`, which only the queue uses, and the lengthy `traceback`."""
     for name, value in vars(error).items():
         if name not in ("delay", "traceback") and value is not None:
             assert str(value) in str(error), name
 
 
-@each
+@for_each_example
 def test_errors_survive_copy_and_pickle(error):
-    """As when one crosses a process pool, which an error that can't be loaded would break."""
-    for twin in (copy.copy(error), pickle.loads(pickle.dumps(error))):
-        assert type(twin) is type(error)
-        assert str(twin) == str(error)
-        assert vars(twin) == vars(error)
+    """An exception that can't be unpickled would break a process pool that returns it."""
+    for restored in (copy.copy(error), pickle.loads(pickle.dumps(error))):
+        assert type(restored) is type(error)
+        assert str(restored) == str(error)
+        assert vars(restored) == vars(error)
 
 
 def test_unknown_task_is_a_lookup_error():
-    """Code that looks a task up by name may catch what it catches elsewhere."""
+    """Code that looks up a task by name can catch the standard LookupError."""
     assert isinstance(exceptions.UnknownTask("shop.send"), LookupError)
 
 
-def test_undiscoverable_task_tells_what_to_do():
+def test_undiscoverable_task_message_suggests_the_fix():
     """The message names the setting and the value to put there."""
     text = str(exceptions.UndiscoverableTask("shop.views.send", "shop.views"))
     assert "add 'shop.views' to LEASEQUEUE['TASK_MODULES']" in text
 
 
 def test_reasons_have_defaults():
-    """Raised without a reason, those that tasks raise still say what happened."""
+    """Exceptions that tasks raise have a meaningful message even without a reason."""
     kinds = (exceptions.Retry, exceptions.Discard, exceptions.Cancel)
     for error in (*(kind() for kind in kinds), exceptions.Snooze(1)):
         assert str(error).startswith("The task ")

@@ -1,4 +1,4 @@
-"""Column types by themselves: what they take, what they refuse, what they store."""
+"""Tests for how the custom model fields validate and convert values, without a database."""
 
 import datetime as dt
 from types import SimpleNamespace
@@ -15,9 +15,9 @@ from django_leasequeue.fields import (
 )
 from django_leasequeue.models import Job
 
-# In St. John's, the settings' zone, 01:30 of this day came twice.
-FIRST = dt.datetime(2026, 11, 1, 4, 0, tzinfo=dt.UTC)
-SECOND = dt.datetime(2026, 11, 1, 5, 0, tzinfo=dt.UTC)
+# In St. John's, the TIME_ZONE of the test settings, 01:30 occurs twice on this day.
+FIRST_OCCURRENCE = dt.datetime(2026, 11, 1, 4, 0, tzinfo=dt.UTC)
+SECOND_OCCURRENCE = dt.datetime(2026, 11, 1, 5, 0, tzinfo=dt.UTC)
 HALF_PAST_ONE = dt.datetime(2026, 11, 1, 1, 30)  # noqa: DTZ001
 
 TIME = UTCDateTimeField()
@@ -29,24 +29,24 @@ JSON = JSONTextField()
 
 @pytest.mark.parametrize("zone", ["UTC", "America/St_Johns", "Pacific/Kiritimati"])
 def test_aware_times_are_kept_as_utc(zone):
-    given = dt.datetime(2026, 7, 1, 12, 0, 0, 123456, ZoneInfo(zone))
-    kept = TIME.get_prep_value(given)
-    assert kept == given
-    assert kept.tzinfo is dt.UTC
+    value = dt.datetime(2026, 7, 1, 12, 0, 0, 123456, ZoneInfo(zone))
+    prepared = TIME.get_prep_value(value)
+    assert prepared == value
+    assert prepared.tzinfo is dt.UTC
 
 
-def test_naive_times_are_refused_with_time_zones():
-    """Which instant is meant can't be known; Django would guess and warn."""
+def test_naive_times_are_rejected_with_use_tz():
+    """A naive datetime is ambiguous. Django's DateTimeField would guess and warn instead."""
     with pytest.raises(ValueError, match="has no time zone") as caught:
         TIME.get_prep_value(HALF_PAST_ONE)
     assert "2026, 11, 1, 1, 30" in str(caught.value)
 
 
-def test_naive_times_are_local_without_time_zones(settings):
-    """Both passes of the repeated hour can be said, as Python says them, by `fold`."""
+def test_naive_times_are_local_without_use_tz(settings):
+    """`fold` selects between the two occurrences of the hour repeated at the end of DST."""
     settings.USE_TZ = False
-    assert TIME.get_prep_value(HALF_PAST_ONE) == FIRST
-    assert TIME.get_prep_value(HALF_PAST_ONE.replace(fold=1)) == SECOND
+    assert TIME.get_prep_value(HALF_PAST_ONE) == FIRST_OCCURRENCE
+    assert TIME.get_prep_value(HALF_PAST_ONE.replace(fold=1)) == SECOND_OCCURRENCE
     summer = dt.datetime(2026, 7, 1, 12)  # noqa: DTZ001
     assert TIME.get_prep_value(summer) == dt.datetime(2026, 7, 1, 14, 30, tzinfo=dt.UTC)
 
@@ -55,20 +55,20 @@ def test_naive_times_are_local_without_time_zones(settings):
     "text",
     ["2026-11-01T05:00:00Z", "2026-11-01 01:30:00-03:30", "2026-11-01T10:30+05:30"],
 )
-def test_texts_with_a_zone(text):
-    """What dumpdata writes and a URL holds."""
-    assert TIME.to_python(text) == SECOND
+def test_strings_with_an_offset_are_parsed(text):
+    """These formats occur in dumpdata output and in URLs."""
+    assert TIME.to_python(text) == SECOND_OCCURRENCE
 
 
-def test_texts_without_a_zone(settings):
+def test_strings_without_an_offset_depend_on_use_tz(settings):
     with pytest.raises(ValueError, match="has no time zone"):
         TIME.to_python("2026-11-01 01:30")
     settings.USE_TZ = False
-    assert TIME.to_python("2026-11-01 01:30") == FIRST
+    assert TIME.to_python("2026-11-01 01:30") == FIRST_OCCURRENCE
 
 
 @pytest.mark.parametrize("field", [TIME, JSON])
-def test_nothing_and_expressions_pass(field):
+def test_none_and_expressions_pass_through(field):
     assert field.get_prep_value(None) is None
     expression = F("run_at")
     assert field.get_prep_value(expression) is expression
@@ -77,23 +77,23 @@ def test_nothing_and_expressions_pass(field):
 
 @pytest.mark.parametrize("vendor", ["sqlite", "mysql"])
 @pytest.mark.parametrize("micro, digits", [(0, "000000"), (5, "000005")])
-def test_stored_texts_are_of_one_length(vendor, micro, digits):
-    """SQLite compares them as texts, so that none may leave its zeros out."""
+def test_stored_datetimes_have_a_fixed_length(vendor, micro, digits):
+    """SQLite compares datetimes as strings, so zero microseconds must not be omitted."""
     server = SimpleNamespace(vendor=vendor)
-    stored = TIME.get_db_prep_value(FIRST.replace(microsecond=micro), server)
+    stored = TIME.get_db_prep_value(FIRST_OCCURRENCE.replace(microsecond=micro), server)
     assert stored == f"2026-11-01 04:00:00.{digits}"
 
 
-def test_time_field_is_written_as_itself_in_migrations():
+def test_datetime_field_deconstruct():
     _, path, args, kwargs = UTCDateTimeField("run at", null=True).deconstruct()
     assert path == "django_leasequeue.fields.UTCDateTimeField"
     assert (args, kwargs) == ([], {"verbose_name": "run at", "null": True})
 
 
-# --- Texts
+# --- Strings
 
 
-def test_exact_field_is_written_without_a_collation():
+def test_exact_char_field_deconstructs_without_a_collation():
     """A migration made on one database is the same on every other."""
     _, path, args, kwargs = ExactCharField(max_length=510).deconstruct()
     assert path == "django_leasequeue.fields.ExactCharField"
@@ -122,14 +122,14 @@ def test_json_is_kept_as_ascii(value, text):
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), [-float("inf")]])
-def test_json_has_no_such_numbers(value):
+def test_json_rejects_nan_and_infinity(value):
     with pytest.raises(ValueError, match="not JSON compliant"):
         JSON.get_prep_value(value)
 
 
 @pytest.mark.parametrize("text", ["", "{", "NaN", "[1,Infinity]", "[" * 100_000])
-def test_broken_json_stays_as_it_is(text):
-    """It is read, marked as broken, and written back unchanged."""
+def test_invalid_json_is_preserved(text):
+    """Invalid JSON is loaded as BrokenJSON and written back unchanged."""
     broken = JSON.from_db_value(text, None, None)
     assert type(broken) is BrokenJSON
     assert broken == text
@@ -139,7 +139,7 @@ def test_broken_json_stays_as_it_is(text):
 
 @pytest.mark.parametrize("value", [None, 5, "5", "null", [1], {"a": None}, False])
 def test_json_survives_a_dump(value):
-    """dumpdata's formats hold any JSON value, and loaddata hands back the same."""
+    """Any JSON value survives a round trip through dumpdata and loaddata."""
     field = Job._meta.get_field("result")
     dumped = field.value_to_string(Job(result=value))
     assert field.to_python(dumped) == value

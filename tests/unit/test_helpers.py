@@ -1,4 +1,4 @@
-"""The tests' own tools fail when they should."""
+"""Tests for the test suite's helpers, especially that they fail when they should."""
 
 import threading
 
@@ -11,7 +11,7 @@ def test_together_returns_results_in_order():
     assert helpers.together(4, lambda number: number * number) == [0, 1, 4, 9]
 
 
-def test_together_raises_what_a_call_raised():
+def test_together_reraises_exceptions():
     def second_fails(number):
         if number == 1:
             raise KeyError("second")
@@ -26,7 +26,7 @@ def test_together_may_return_errors():
     assert results[1] == 1
 
 
-def test_together_names_what_hangs():
+def test_together_timeout_shows_where_a_thread_hangs():
     release = threading.Event()
     with pytest.raises(AssertionError, match=r"release\.wait"):
         helpers.together(2, lambda number: number or release.wait(60), timeout=1)
@@ -43,13 +43,13 @@ def test_eventually_returns_the_first_true_value():
     assert helpers.eventually(lambda: next(values)) == 7
 
 
-def test_eventually_tells_the_last_value():
+def test_eventually_failure_shows_the_last_value():
     with pytest.raises(AssertionError, match="last seen: 'half done'"):
-        # Never true in time, however slow the machine: an empty deadline is one look.
+        # With timeout=0 the condition is evaluated exactly once, however slow the machine is.
         helpers.eventually(lambda: _Falsy("half done"), timeout=0)
 
 
-def test_announcement_is_heard_and_answered(announcement):
+def test_announcement_blocks_the_task_until_released(announcement):
     from tests.tasks import announce_then_wait
 
     function = getattr(announce_then_wait, "func", announce_then_wait)
@@ -61,7 +61,7 @@ def test_announcement_is_heard_and_answered(announcement):
         assert task.result() == "here"
 
 
-def test_paused_holds_one_call():
+def test_paused_blocks_only_the_first_call():
     class Owner:
         def act(self):
             return "done"

@@ -14,8 +14,8 @@ from tests.support.runner.matrix import PAIRS
 
 
 @pytest.fixture(scope="module")
-def wheel(built):
-    with zipfile.ZipFile(next(built.glob("*.whl"))) as archive:
+def wheel(dist_dir):
+    with zipfile.ZipFile(next(dist_dir.glob("*.whl"))) as archive:
         yield archive
 
 
@@ -58,13 +58,13 @@ def test_wheel_was_built_from_the_sdist_and_is_what_lies_here(wheel):
         assert wheel.read(name) == (ROOT / name).read_bytes(), name
 
 
-def test_their_checkers_find_nothing(built):
+def test_their_checkers_find_nothing(dist_dir):
     """What an index would refuse, and files where they don't belong."""
-    files = [*built.iterdir()]
+    files = [*dist_dir.iterdir()]
     assert len(files) == 2
     for command in (
         ["twine", "check", "--strict", *files],
-        ["check_wheel_contents", *built.glob("*.whl")],
+        ["check_wheel_contents", *dist_dir.glob("*.whl")],
     ):
         done = subprocess.run(
             [sys.executable, "-m", *command], cwd=ROOT, capture_output=True, text=True
@@ -72,8 +72,8 @@ def test_their_checkers_find_nothing(built):
         assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_sdist_has_package_tests_and_demo(built):
-    with tarfile.open(next(built.glob("*.tar.gz"))) as archive:
+def test_sdist_has_package_tests_and_demo(dist_dir):
+    with tarfile.open(next(dist_dir.glob("*.tar.gz"))) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
     wanted = {
         "LICENSE",

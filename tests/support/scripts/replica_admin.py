@@ -15,9 +15,9 @@ def main():
 
     from django_leasequeue import every
     from django_leasequeue.models import Job, Queue, Schedule
-    from tests.admin.actions import fields
+    from tests.admin.actions import hidden_fields
     from tests.admin.pages import NOON
-    from tests.admin.test_schedules import typed
+    from tests.admin.test_schedules import schedule_form_data
     from tests.support.factories import JobFactory, make_worker
     from tests.tasks import add
 
@@ -34,7 +34,7 @@ def main():
 
     def done(verb, job, words):
         html = page("/job/", {"action": verb, "_selected_action": job.pk})
-        assert words in page("/job/", fields(html)), verb
+        assert words in page("/job/", hidden_fields(html)), verb
 
     make_worker(using="other")
     given = {"group": "g", "concurrency": "k", "dedup": "d"}
@@ -67,7 +67,7 @@ def main():
     done("remove", ended, "1 job was deleted.")
     for verb in ("cancel", "retry", "remove"):
         html = page(f"/job/{held.pk}/{verb}/")
-        page(f"/job/{held.pk}/{verb}/", fields(html))
+        page(f"/job/{held.pk}/{verb}/", hidden_fields(html))
     assert not Job.objects.using("other").filter(pk=held.pk).exists()
     for verb in ("resume", "pause"):
         page("/queue/", {"action": verb, "_selected_action": queue.pk, "reason": ""})
@@ -76,7 +76,7 @@ def main():
     assert not Queue.objects.using("other").exists()
     for verb in ("pause", "resume", "run_now"):
         page("/schedule/", {"action": verb, "_selected_action": schedule.pk})
-    page("/schedule/add/", typed(name="mine"))
+    page("/schedule/add/", schedule_form_data(name="mine"))
     assert Schedule.objects.using("other").count() == 2
 
 
