@@ -1,14 +1,15 @@
-"""Run the tests on every database: `python3 -m tests`, README's second command.
+"""Run the tests on every database.
 
-    python3 -m tests                                  # in some nine minutes
+    python3 -m tests                                  # takes about nine minutes
     python3 -m tests --checks                         # also lint, types, package and browser
-    python3 -m tests --db sqlite                      # less of it
+    python3 -m tests --db sqlite                      # only one database
     python3 -m tests --db mysql -- tests/database/test_claim.py -k order
-    python3 -m tests --matrix                         # every version, in well over an hour
+    python3 -m tests --matrix                         # every version; takes well over an hour
 
-Needs nothing but Python: makes its virtual environments under .venv/, starts private
-servers, and installs what is missing if it may. What follows `--` goes to pytest. Says at
-the end what ran and what did not, and why.
+Only Python is required. The command creates its virtual environments under .venv/,
+starts private database servers, and installs missing programs if it is permitted to.
+Arguments after `--` are passed to pytest. A final summary lists what ran, what was
+skipped, and why.
 """
 
 import argparse
@@ -33,70 +34,74 @@ from tests.support.runner import matrix, suite_runs, system_packages
 from tests.support.runner.matrix import DATABASES, NEWEST_SERVERS, OLDER_SERVERS, PAIRS
 
 MYSQL_FAMILY = {"mariadb", "mysql"}
-# Seconds between two words of what is running.
-WORD_EVERY = 25
+PROGRESS_INTERVAL_SECONDS = 25
 CHECKS = {
     "types": ["-m", "mypy"],
     "lint": ["-m", "ruff", "check", "."],
     "format": ["-m", "ruff", "format", "--check", "."],
 }
-# With --matrix besides. The documentation's site: a link that leads nowhere is an error.
-OTHER_CHECKS = {
+# Checks that run only with --matrix. "docs" builds the documentation and fails on broken links.
+MATRIX_CHECKS = {
     "pyright": ["-m", "pyright"],
     "docs": ["-m", "sphinx", "-q", "-W", "docs", str(suite_runs.RESULTS / "site")],
 }
-# Imports all that the tests import. Otherwise the first of them, which start together, would
-# each compile it.
-COMPILATION = {
+# Import everything that the tests import, to fill the bytecode cache. Otherwise each of
+# the first test runs, which start concurrently, would compile the same modules.
+PRECOMPILE_STEP = {
     "bytecode": ["-X", "dev", "-m", "pytest", "--collect-only", "-q", "tests"]
 }
-# On a server of its own, which it kills.
-CHAOS = ["-m", "benchmarks.chaos", "--seconds", "60"]
-# On a cluster of its own, whose servers take most of the time.
-CLUSTER = ["-m", "benchmarks.galera", "--seconds", "10", "--no-kills"]
+# This benchmark starts its own database server, because it kills the server.
+CHAOS_BENCHMARK = ["-m", "benchmarks.chaos", "--seconds", "60"]
+# This benchmark starts its own Galera cluster, which accounts for most of its time.
+CLUSTER_BENCHMARK = ["-m", "benchmarks.galera", "--seconds", "10", "--no-kills"]
 
 
 class Session:
-    """One call of the command: what it may use, what it runs, what it leaves out."""
+    """One invocation of the command, which plans the test runs, executes them and
+    reports on them.
+    """
 
     def __init__(self, options):
         self.options = options
-        self.left_out = []  # sentences
-        self.failures = []  # sentences: what was required and is missing
-        self.first = []  # what runs before the tests
+        self.skip_messages = []  # Messages about what was skipped.
+        self.failures = []  # Messages about missing requirements.
+        self.preliminary_runs = []  # The runs that precede the tests.
         self.runs = []
-        self.runner = suite_runs.Runner(options.jobs, self.show)
-        self.python_of = {}  # series -> Interpreter
-        self.program_of = {}  # series -> the Python of its virtual environment
+        self.runner = suite_runs.Runner(options.jobs, self.print_result)
+        self.interpreters = {}  # Maps a Python version such as "3.13" to its Interpreter.
+        # Maps a Python version to the executable in its virtual environment.
+        self.venv_pythons = {}
         self.has_galera = False
 
     @property
-    def newest(self):
-        """The Python of the newest virtual environment."""
-        return self.program_of[max(self.program_of, key=numbers)]
+    def newest_python(self):
+        """The Python executable of the virtual environment with the newest Python version."""
+        return self.venv_pythons[max(self.venv_pythons, key=version_tuple)]
 
     @property
     def skips_slow(self):
-        """Whether the tests marked `slow` are left out."""
+        """Return whether the tests marked `slow` are skipped."""
         return not (self.options.matrix or self.options.chosen)
 
     def main(self):
-        """Do it all; return the exit code."""
+        """Set up the environments and servers, run all checks and tests, and return the
+        exit code.
+        """
         started = time.monotonic()
         shutil.rmtree(suite_runs.RESULTS, ignore_errors=True)
         suite_runs.RESULTS.mkdir(parents=True)
-        with self.words_of_progress(started):
+        with self.progress_reporting(started):
             self.find_pythons()
             extras = self.prepare_drivers()
-            with contextlib.ExitStack() as stack, ThreadPoolExecutor(1) as beside:
-                starting = beside.submit(self.start_servers, stack)
+            with contextlib.ExitStack() as stack, ThreadPoolExecutor(1) as executor:
+                starting = executor.submit(self.start_servers, stack)
                 try:
                     self.make_environments(extras)
                     self.plan_checks()
-                    self.runner.run(self.first)
+                    self.runner.run(self.preliminary_runs)
                     running = starting.result()
                 finally:
-                    # After Ctrl-C the other thread would go on to the next download.
+                    # Prevent the other thread from starting another download after Ctrl-C.
                     self.options.no_install = True
                 self.plan(running)
                 self.runner.run(self.runs)
@@ -104,13 +109,13 @@ class Session:
         return self.report(running, time.monotonic() - started)
 
     @contextlib.contextmanager
-    def words_of_progress(self, started):
-        """Print what is running, often enough that the command does not look dead."""
+    def progress_reporting(self, started):
+        """Periodically print what is running, so that the command doesn't appear to hang."""
         done = threading.Event()
 
-        def tell():
-            while not done.wait(WORD_EVERY):
-                planned = [*self.first, *self.runs]
+        def print_progress():
+            while not done.wait(PROGRESS_INTERVAL_SECONDS):
+                planned = [*self.preliminary_runs, *self.runs]
                 ended = sum(run.exit_code is not None for run in planned)
                 names = ", ".join(self.runner.running()) or "preparations"
                 minutes, seconds = divmod(int(time.monotonic() - started), 60)
@@ -120,7 +125,7 @@ class Session:
                     flush=True,
                 )
 
-        thread = threading.Thread(target=tell, daemon=True)
+        thread = threading.Thread(target=print_progress, daemon=True)
         thread.start()
         try:
             yield
@@ -129,36 +134,40 @@ class Session:
             thread.join()
 
     def find_pythons(self):
-        wanted = self.options.python or sorted(PAIRS, key=numbers, reverse=True)
-        for series in wanted:
-            # Only the whole matrix is worth a Python that the machine does not have.
-            found = system_packages.interpreter(
+        versions = self.options.python or sorted(PAIRS, key=version_tuple, reverse=True)
+        for series in versions:
+            # Install a missing Python version only for the full matrix.
+            interpreter = system_packages.interpreter(
                 series,
                 install=not self.options.no_install,
                 required=self.options.matrix,
             )
-            if found:
-                self.python_of[series] = found
+            if interpreter:
+                self.interpreters[series] = interpreter
                 if not (self.options.python or self.options.matrix):
-                    break  # the newest is enough
+                    break  # By default, only the newest version is tested.
             elif self.options.python or self.options.matrix:
-                self.left_out.append(f"Python {series}: not installed")
-        if not self.python_of:
-            # Better a pair that no release promises than no test at all.
+                self.skip_messages.append(f"Python {series}: not installed")
+        if not self.interpreters:
+            # Fall back to the current interpreter: testing an unsupported version is
+            # better than running no tests.
             this = system_packages.this_interpreter()
-            self.python_of[this.series] = this
+            self.interpreters[this.series] = this
 
     def start_servers(self, stack):
-        """Install and start the servers, which `stack` stops; return name -> Server."""
+        """Install and start the database servers, and return a dict of name to Server.
+
+        The servers are stopped when `stack` is closed.
+        """
         programs = self.find_servers()
-        with ThreadPoolExecutor(1) as beside:
-            tools = beside.submit(self.find_tools, programs)
+        with ThreadPoolExecutor(1) as executor:
+            tools = executor.submit(self.find_tools, programs)
             running = stack.enter_context(servers.running(programs.values()))
             tools.result()
         return dict(zip(programs, running, strict=True))
 
     def find_servers(self):
-        """Return the servers to start: name -> Program. Others are left out."""
+        """Return a dict of name to Program for the available servers, and skip the missing ones."""
         programs = {}
         for name in list(self.options.db):
             if name == "sqlite":
@@ -169,32 +178,33 @@ class Session:
             except ServerMissing as missing:
                 self.options.db.remove(name)
                 variable = OVERRIDES[kind_of(name)]
-                self.say_missing(
+                self.record_missing(
                     f"{str(missing).strip()}\nTo use a server program of your own, set "
                     f"{variable} to its path and pass --db {kind_of(name)}."
                 )
         return programs
 
     def find_tools(self, programs):
-        """Find or install what some tests need beside these servers."""
+        """Find or install the other tools that some tests need in addition to these servers."""
         install = not self.options.no_install
         if self.options.matrix and "mariadb-10.11" in programs:
             try:
                 system_packages.galera(install=install)
                 self.has_galera = True
             except ServerMissing as missing:
-                # No failure, even if all are required: not every MariaDB comes with it.
-                self.left_out.append(f"MariaDB in a cluster: {missing}")
+                # This isn't a failure even with --require-all, because not every
+                # MariaDB build includes Galera.
+                self.skip_messages.append(f"MariaDB in a cluster: {missing}")
         if self.options.matrix:
             try:
                 system_packages.promtool(install=install)
             except ServerMissing as missing:
-                self.say_missing(f"The alert rules: {missing}")
+                self.record_missing(f"The alert rules: {missing}")
         if "postgres" in map(kind_of, programs):
             try:
                 system_packages.pooler(install=install)
             except ServerMissing as missing:
-                self.say_missing(f"PostgreSQL behind a pooler: {missing}")
+                self.record_missing(f"PostgreSQL behind a pooler: {missing}")
         if (
             "sqlite" in self.options.db
             and self.options.checks
@@ -203,29 +213,33 @@ class Session:
             try:
                 system_packages.browser(install=install)
             except ServerMissing as missing:
-                self.say_missing(f"The admin in a browser: {missing}")
+                self.record_missing(f"The admin in a browser: {missing}")
 
-    def say_missing(self, sentence):
-        """Note what is left out, which is a failure if everything is required."""
-        (self.failures if self.options.require_all else self.left_out).append(sentence)
+    def record_missing(self, message):
+        """Record that something is missing: a failure with --require-all, otherwise a skip."""
+        (self.failures if self.options.require_all else self.skip_messages).append(
+            message
+        )
 
     def prepare_drivers(self):
-        """Install what the drivers are built with; return the package's extras to use."""
+        """Install the database drivers' build dependencies, and return the package
+        extras to install.
+        """
         extras = {"dev"}
         in_family = [name for name in self.options.db if kind_of(name) in MYSQL_FAMILY]
         if in_family:
             try:
-                for python in self.python_of.values():
+                for python in self.interpreters.values():
                     system_packages.prepare_mysqlclient(python)
                 extras.add("mysql")
             except CannotInstall as error:
                 for name in in_family:
                     self.options.db.remove(name)
-                self.say_missing(f"MySQL and MariaDB: {error}")
+                self.record_missing(f"MySQL and MariaDB: {error}")
         return extras
 
     def make_environments(self, extras):
-        newest = max(self.python_of, key=numbers)
+        newest = max(self.interpreters, key=version_tuple)
         if self.options.matrix:
             extras_of_newest = extras | {"deployment", "docs", "other-apps", "types"}
         else:
@@ -236,31 +250,31 @@ class Session:
             package = f"{bootstrap.ROOT}[{','.join(sorted(chosen))}]"
             return bootstrap.virtual_environment(
                 f"tests-{series}",
-                "--no-compile",  # most of it is never imported
+                "--no-compile",  # Most of it is never imported.
                 "--constraint",
                 str(bootstrap.ROOT / "tests" / "constraints.txt"),
                 "--editable",
                 package,
                 f"Django~={django_for(series)}.0",
-                python=self.python_of[series].path,
+                python=self.interpreters[series].path,
             )
 
         with ThreadPoolExecutor(self.options.jobs) as pool:
-            made = pool.map(make, self.python_of)
-            self.program_of = dict(zip(self.python_of, made, strict=True))
+            executables = pool.map(make, self.interpreters)
+            self.venv_pythons = dict(zip(self.interpreters, executables, strict=True))
 
     def plan(self, running):
-        """Make the list of runs. `running`: the Server of each name."""
-        newest = max(self.program_of, key=numbers)
-        oldest = min(self.program_of, key=numbers)
-        planned = []  # (whether it can wait, place among the parts, Run)
+        """Add the test runs to `self.runs`. `running` maps each database name to its Server."""
+        newest = max(self.venv_pythons, key=version_tuple)
+        oldest = min(self.venv_pythons, key=version_tuple)
+        planned = []  # Contains (is low priority, index in matrix.PARTS, Run) tuples.
 
-        def add(part, run, can_wait=False):
-            planned.append((can_wait, matrix.PARTS.index(part), run))
+        def add(part, run, is_low_priority=False):
+            planned.append((is_low_priority, matrix.PARTS.index(part), run))
 
         if self.skips_slow:
-            self.left_out.append("tests marked slow: run with --matrix")
-        for series in self.program_of:
+            self.skip_messages.append("tests marked slow: run with --matrix")
+        for series in self.venv_pythons:
             is_newest = series == newest
             for database in self.options.db:
                 if self.options.chosen:
@@ -272,42 +286,48 @@ class Session:
                     parts = matrix.usual(database)
                 for part, tests in parts.items():
                     if part in matrix.WITH_CHECKS and not self.options.checks:
-                        self.left_out.append(f"{series} {part}: runs with --checks")
+                        self.skip_messages.append(
+                            f"{series} {part}: runs with --checks"
+                        )
                         continue
-                    run = self.planned(series, database, part, tests)
+                    run = self.build_run(series, database, part, tests)
                     if database in running:
                         run.environment.update(servers.environment([running[database]]))
-                    add(part, run, can_wait=not is_newest)
+                    add(part, run, is_low_priority=not is_newest)
         if self.options.matrix and not self.options.chosen:
             for kind in dict.fromkeys(map(kind_of, self.options.db)):
-                words = [self.newest, *CHAOS, "--db", kind]
-                add("others", suite_runs.Run(f"chaos {kind}", words, is_pytest=False))
+                command = [self.newest_python, *CHAOS_BENCHMARK, "--db", kind]
+                add("others", suite_runs.Run(f"chaos {kind}", command, is_pytest=False))
             if self.has_galera:
-                words = [self.newest, *CLUSTER]
+                command = [self.newest_python, *CLUSTER_BENCHMARK]
                 program = servers.environment([running["mariadb-10.11"]])
                 add(
-                    "others", suite_runs.Run("cluster", words, program, is_pytest=False)
+                    "others",
+                    suite_runs.Run("cluster", command, program, is_pytest=False),
                 )
         self.runs += [run for _, _, run in sorted(planned, key=lambda item: item[:2])]
 
     def plan_checks(self):
-        """Make the list of what runs first, since it needs no server."""
+        """Plan the checks, which run before the tests because they need no database server."""
         checks = CHECKS if self.options.checks else {}
         if self.options.matrix:
-            checks = CHECKS | OTHER_CHECKS
-            # Else it would look for Django where the first `python` of PATH has it.
-            checks["pyright"] = [*checks["pyright"], "--pythonpath", self.newest]
+            checks = CHECKS | MATRIX_CHECKS
+            # Without this, pyright would look for Django in the first `python` on PATH.
+            checks["pyright"] = [*checks["pyright"], "--pythonpath", self.newest_python]
         if not self.options.chosen:
-            checks = checks | COMPILATION
-        self.first += [
+            checks = checks | PRECOMPILE_STEP
+        self.preliminary_runs += [
             suite_runs.Run(
-                name, [self.newest, *words], matrix.FOR_SPEED, is_pytest=False
+                name,
+                [self.newest_python, *arguments],
+                matrix.FOR_SPEED,
+                is_pytest=False,
             )
-            for name, words in checks.items()
+            for name, arguments in checks.items()
         ]
 
-    def planned(self, series, database, part, tests):
-        """Return the run of a part of the tests."""
+    def build_run(self, series, database, part, tests):
+        """Return the Run for one part of the tests on one Python version and database."""
         name = f"{series} {django_for(series)} {database} {part}"
         variables = {
             **matrix.FOR_SPEED,
@@ -318,17 +338,17 @@ class Session:
         }
         if self.options.matrix:
             variables |= matrix.FOR_DEPTH
-        words = [self.program_of[series], "-X", "dev", "-m"]
+        command = [self.venv_pythons[series], "-X", "dev", "-m"]
         if self.options.coverage:
-            words += ["coverage", "run", "-m"]
+            command += ["coverage", "run", "-m"]
         cache = suite_runs.RESULTS / f"cache-{name.replace(' ', '-')}"
-        words += ["pytest", "-o", f"cache_dir={cache}", "--durations=20"]
+        command += ["pytest", "-o", f"cache_dir={cache}", "--durations=20"]
         if self.skips_slow:
-            words += ["-m", "not slow"]
-        words += [*self.options.pytest, *tests]
-        return suite_runs.Run(name, words, variables)
+            command += ["-m", "not slow"]
+        command += [*self.options.pytest, *tests]
+        return suite_runs.Run(name, command, variables)
 
-    def show(self, run):
+    def print_result(self, run):
         print(f"{run.name}: {run.result} in {run.seconds:.0f} s", flush=True)
         if not run.passed or len(self.runs) == 1:
             print(run.log.read_text(errors="replace"), flush=True)
@@ -337,8 +357,8 @@ class Session:
         if not self.options.coverage:
             return
         environment = {"COVERAGE_FILE": str(suite_runs.RESULTS / ".coverage")}
-        for name, words in {"combine": ["combine"], "coverage": ["report"]}.items():
-            command = [self.newest, "-m", "coverage", *words]
+        for name, arguments in {"combine": ["combine"], "coverage": ["report"]}.items():
+            command = [self.newest_python, "-m", "coverage", *arguments]
             run = suite_runs.Run(name, command, environment, is_pytest=False)
             suite_runs.Runner(1, lambda run: None).run([run])
             self.runs.append(run)
@@ -346,29 +366,31 @@ class Session:
 
     def report(self, running, seconds):
         versions = {name: str(server.program) for name, server in running.items()}
-        versions["sqlite"] = f"SQLite {sqlite_version(self.newest)}"
+        versions["sqlite"] = f"SQLite {sqlite_version(self.newest_python)}"
         print("\nPython   Django  Database            Tests          Result")
-        for run in [*self.runs, *self.first]:
+        for run in [*self.runs, *self.preliminary_runs]:
             if not run.is_pytest:
                 print(f"{run.name:<52}{run.result} in {run.seconds:.0f} s")
                 continue
             series, django, database, part = run.name.split()
-            python = str(self.python_of[series])
+            python = str(self.interpreters[series])
             result = f"{run.result} in {run.seconds:.0f} s"
             where = versions[database]
             print(f"{python:<9}{django:<8}{where:<20}{part:<15}{result}")
-        for sentence in self.left_out:
-            print(f"Left out: {sentence}")
-        for sentence in self.failures:
-            print(f"Missing: {sentence}")
+        for message in self.skip_messages:
+            print(f"Left out: {message}")
+        for message in self.failures:
+            print(f"Missing: {message}")
         total = {
-            word: sum(run.counts.get(word, 0) for run in [*self.runs, *self.first])
+            word: sum(
+                run.counts.get(word, 0) for run in [*self.runs, *self.preliminary_runs]
+            )
             for word in suite_runs.WORDS
         }
         total["errors"] += len(self.failures)
-        words = f"{suite_runs.in_words(total) or 'no tests ran'} in {seconds:.2f}s"
-        print(f" {words} ".center(80, "="), flush=True)
-        has_passed = all(run.passed for run in [*self.runs, *self.first])
+        summary = f"{suite_runs.in_words(total) or 'no tests ran'} in {seconds:.2f}s"
+        print(f" {summary} ".center(80, "="), flush=True)
+        has_passed = all(run.passed for run in [*self.runs, *self.preliminary_runs])
         return 0 if has_passed and not self.failures else 1
 
 
@@ -376,7 +398,7 @@ def django_for(series):
     return PAIRS.get(series, list(PAIRS.values())[-1])
 
 
-def numbers(series):
+def version_tuple(series):
     return tuple(map(int, series.split(".")))
 
 
@@ -385,12 +407,12 @@ def sqlite_version(python):
     return bootstrap.output([python, "-c", script])
 
 
-def names(text):
+def comma_separated(text):
     return [name for name in text.split(",") if name]
 
 
 def parse(arguments):
-    """Return the options. What follows `--` is for pytest."""
+    """Parse the command line and return the options. Arguments after `--` are for pytest."""
     rest = []
     if "--" in arguments:
         split = arguments.index("--")
@@ -402,12 +424,16 @@ def parse(arguments):
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    every = ["sqlite", *NEWEST_SERVERS, *OLDER_SERVERS]
-    known = list(dict.fromkeys([*DATABASES, *NAMES, *every]))
-    add("--db", type=names, help=f"comma-separated, of {', '.join(known)}")
+    all_databases = ["sqlite", *NEWEST_SERVERS, *OLDER_SERVERS]
+    valid_names = list(dict.fromkeys([*DATABASES, *NAMES, *all_databases]))
+    add(
+        "--db",
+        type=comma_separated,
+        help=f"comma-separated, of {', '.join(valid_names)}",
+    )
     add(
         "--python",
-        type=names,
+        type=comma_separated,
         default=[],
         help=f"of {', '.join(PAIRS)} (default: the newest installed)",
     )
@@ -416,15 +442,16 @@ def parse(arguments):
     add("--coverage", action="store_true", help="measure and list the coverage")
     add("--require-all", action="store_true", help="what is missing is a failure")
     add("--no-install", action="store_true", help="install no server or browser")
-    # More than there are processors, since most tests of races and kills only wait.
+    # The default can exceed the number of CPUs because most concurrency and crash tests
+    # spend their time waiting.
     add("--jobs", type=int, default=6, help="runs at a time (6)")
     options = parser.parse_args(arguments)
-    options.db = options.db or list(every if options.matrix else DATABASES)
-    wrong = set(options.db) - set(known)
-    if wrong:
+    options.db = options.db or list(all_databases if options.matrix else DATABASES)
+    unknown_names = set(options.db) - set(valid_names)
+    if unknown_names:
         parser.error(
-            f"no such database: {', '.join(sorted(wrong))}; there are "
-            f"{', '.join(known)}"
+            f"no such database: {', '.join(sorted(unknown_names))}; there are "
+            f"{', '.join(valid_names)}"
         )
     options.checks |= options.matrix
     options.pytest = rest

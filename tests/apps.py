@@ -1,4 +1,4 @@
-"""Make the tests an installed app, which guards each process that loads it."""
+"""The `tests` app, which installs test-only checks and patches in each process that loads it."""
 
 import gc
 import itertools
@@ -15,15 +15,15 @@ class TestsConfig(AppConfig):
         from tests.support import token_guard
 
         token_guard.install()
-        step_clock(os.environ.get("LEASEQUEUE_TEST_CLOCK"))
-        lengthen_grace(os.environ.get("LEASEQUEUE_TEST_GRACE"))
-        if not gc.isenabled():  # see settings.py
+        skew_clock(os.environ.get("LEASEQUEUE_TEST_CLOCK"))
+        set_grace_period(os.environ.get("LEASEQUEUE_TEST_GRACE"))
+        if not gc.isenabled():  # settings.py disables it during startup.
             gc.freeze()
             gc.enable()
 
 
-def step_clock(step):
-    """Let this process's wall clock be wrong: by so many seconds, or "back and forth"."""
+def skew_clock(step):
+    """Offset time.time() by `step` seconds, or alternately by ±1 hour for "back and forth"."""
     if step is None:
         return
     real, steps = time.time, itertools.cycle([3600, -3600])
@@ -34,8 +34,8 @@ def step_clock(step):
     time.time = stepped
 
 
-def lengthen_grace(seconds):
-    """Let a supervisor wait so long for a slow child: to leave, and to end an overdue run."""
+def set_grace_period(seconds):
+    """Set how long a supervisor waits for a slow child to exit or to stop a timed-out run."""
     if seconds is not None:
         from django_leasequeue.worker.supervisor import killed_runs, supervisor
 

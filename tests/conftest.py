@@ -1,4 +1,4 @@
-"""Fixtures, and the rules by which the folders of the tests are run."""
+"""Shared fixtures, and the default database access for each test directory."""
 
 import gc
 import os
@@ -16,31 +16,35 @@ from tests.support.helpers import new_connection
 from tests.support.processes import WorkerProcess
 
 TESTS = Path(__file__).parent
-# What a test of each folder gets unless it has a django_db mark of its own. A test in
-# unit/ gets none, so a query there is an error.
-DJANGO_DB = {
+# The django_db mark for the tests in each directory, unless a test has its own. Tests
+# in unit/ get none, so a query there is an error.
+DB_MARKS_BY_DIRECTORY = {
     "database": pytest.mark.django_db,
     "concurrency": pytest.mark.django_db(transaction=True),
-    # Both, since Django's own checks connect to every database when a command starts.
+    # Allow both databases, because Django's system checks connect to every database
+    # when a command starts.
     "crash": pytest.mark.django_db(transaction=True, databases=["default", "other"]),
     "model": pytest.mark.django_db(transaction=True),
     "admin": pytest.mark.django_db,
-    # The server's threads see what is committed.
+    # The HTTP server's threads can only see committed data.
     "browser": pytest.mark.django_db(transaction=True),
 }
 
 
-@pytest.hookimpl(tryfirst=True)  # before pytest-django orders the tests by their marks
+# This must run before pytest-django orders the tests by their marks.
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
     for item in items:
-        folder = item.path.relative_to(TESTS).parts[0]
-        if folder in DJANGO_DB and not item.get_closest_marker("django_db"):
-            item.add_marker(DJANGO_DB[folder])
+        directory = item.path.relative_to(TESTS).parts[0]
+        if directory in DB_MARKS_BY_DIRECTORY and not item.get_closest_marker(
+            "django_db"
+        ):
+            item.add_marker(DB_MARKS_BY_DIRECTORY[directory])
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
-    """Keep the garbage collector away from modules and tests, which stay to the end."""
+    """Exclude the collected modules and tests from garbage collection, as they live until exit."""
     gc.disable()
     try:
         return (yield)
@@ -54,21 +58,21 @@ def pytest_report_header():
 
 
 def pytest_configure():
-    # A shell's background jobs ignore SIGINT, and nohup's SIGHUP; the processes that the tests
-    # start would inherit it.
-    usual = {
+    # A shell's background jobs ignore SIGINT, and nohup ignores SIGHUP. Restore the
+    # default handlers so that the processes started by the tests don't inherit that.
+    default_handlers = {
         signal.SIGINT: signal.default_int_handler,
         signal.SIGHUP: signal.SIG_DFL,
         signal.SIGTERM: signal.SIG_DFL,
     }
-    for number, handler in usual.items():
+    for number, handler in default_handlers.items():
         if signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, handler)
     if settings.DATABASE == "sqlite":
         settings.SQLITE_FOLDER.mkdir(exist_ok=True)
     else:
-        # Coverage doubles the time of the processes that the tests start, so theirs is
-        # measured on SQLite alone.
+        # Coverage doubles the run time of the subprocesses that the tests start, so
+        # measure them only on SQLite.
         os.environ.pop("COVERAGE_PROCESS_CONFIG", None)
 
 
@@ -78,19 +82,20 @@ def pytest_unconfigure():
 
 
 @pytest.fixture(autouse=True)
-def no_limits_left():
-    """Lift the limits that parts of a worker leave on the session of the test's thread."""
+def reset_session_timeouts():
+    """Remove the session timeouts that worker code may have set on the test thread's connection."""
     yield
     statement_timeout.lift_time_limit("default")
 
 
 @pytest.fixture
 def worker_process(tmp_path):
-    """Start real processes: `worker_process("--drain", settings={"LEASE": 5})`.
+    """Yield a function that starts a process: `worker_process("--drain", settings={"LEASE": 5})`.
 
-    Runs `runjobs` unless `command` names another; `settings` is its LEASEQUEUE. Each is
-    stopped at the end of the test, and what it printed is shown if the test fails. A write
-    of theirs that a lost lease would not stop fails the test: see token_guard.
+    The process runs `runjobs` unless `command` names another management command.
+    `settings` is its LEASEQUEUE setting. Every process is stopped at the end of the
+    test, and its output is shown if the test fails. The test also fails if a process
+    makes a write that a lost lease would not prevent (see token_guard).
     """
     started = []
 
@@ -111,13 +116,13 @@ def worker_process(tmp_path):
 
 @pytest.fixture
 def second_connection():
-    """Return a connection of this thread beside the usual one, in autocommit mode."""
+    """Yield an additional database connection for this thread, in autocommit mode."""
     with new_connection() as connection:
         yield connection
 
 
 @pytest.fixture
 def announcement(tmp_path):
-    """Make FIFOs for a handshake with running tasks. See helpers.announcement()."""
-    with open_announcement(tmp_path) as said:
-        yield said
+    """Yield an Announcement, a pair of FIFOs for synchronizing with running tasks."""
+    with open_announcement(tmp_path) as channel:
+        yield channel

@@ -1,10 +1,10 @@
-"""Rows that the toy tasks write, so that a test sees what has really been run."""
+"""A model that the test tasks write to, so that tests can see which tasks actually ran."""
 
 from django.db import models
 
 
 class Effect(models.Model):
-    """One thing that a task has done. Committed with the task's own transaction."""
+    """A side effect of a task, committed in the task's own transaction."""
 
     name = models.CharField(max_length=100)
     pid = models.IntegerField(default=0)

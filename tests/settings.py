@@ -1,15 +1,18 @@
-"""Settings of the test project, for every database.
+"""Settings of the test project for all databases, controlled by environment variables.
 
-LEASEQUEUE_TEST_DB        sqlite (default), postgres, mariadb or mysql
-LEASEQUEUE_TEST_*_URL     where the server is; `python -m tests.support.databases.servers`
-                          prints them
-LEASEQUEUE_TEST_RUN       part of the database names; each pytest process has its own
-LEASEQUEUE_TEST_NAMES     JSON: alias -> name of a database that exists, for worker
-                          processes (helpers.worker_environment() makes it)
-LEASEQUEUE_TEST_SETTINGS  JSON: the LEASEQUEUE setting, for worker processes
-LEASEQUEUE_TEST_POOLED    whether the url leads to a pooler that shares sessions
-LEASEQUEUE_TEST_OPTIONS   JSON: OPTIONS of the databases on a server, such as a pool
-LEASEQUEUE_TEST_SQLITE    wal (default), or plain for SQLite as Django sets it up by itself
+- LEASEQUEUE_TEST_DB: sqlite (default), postgres, mariadb or mysql.
+- LEASEQUEUE_TEST_*_URL: the server's URL, as printed by `python -m
+  tests.support.databases.servers`.
+- LEASEQUEUE_TEST_RUN: a part of the database names that is unique to each pytest
+  process.
+- LEASEQUEUE_TEST_NAMES: a JSON object that maps aliases to existing databases, for
+  worker processes. worker_environment() sets it.
+- LEASEQUEUE_TEST_SETTINGS: the LEASEQUEUE setting as JSON, for worker processes.
+- LEASEQUEUE_TEST_POOLED: set if the URL points to a pooler that shares server sessions.
+- LEASEQUEUE_TEST_OPTIONS: the OPTIONS of server databases as JSON, for example to use a
+  pool.
+- LEASEQUEUE_TEST_SQLITE: wal (default), or plain for Django's default SQLite
+  configuration.
 """
 
 import gc
@@ -19,10 +22,11 @@ import tempfile
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-_IS_IN_USE = os.environ.get("DJANGO_SETTINGS_MODULE") == __name__
-# The tests start hundreds of processes, and setting Django up leaves next to no garbage.
-# tests.apps turns the collector on again; settings that import these may not have that app.
-if _IS_IN_USE:
+_IS_ACTIVE_SETTINGS_MODULE = os.environ.get("DJANGO_SETTINGS_MODULE") == __name__
+# Disable garbage collection during startup, because the tests start hundreds of
+# processes and django.setup() creates almost no garbage. tests.apps enables it again,
+# so skip this when another settings module, which may lack that app, imports this one.
+if _IS_ACTIVE_SETTINGS_MODULE:
     gc.disable()
 
 ENGINES = {
@@ -44,25 +48,25 @@ SQLITE_OPTIONS = {
 }
 
 
-def _database(alias):
+def _database_settings(alias):
     names = json.loads(os.environ.get("LEASEQUEUE_TEST_NAMES", "{}"))
     if DATABASE == "sqlite":
-        # A file: threads and processes share it, which they can't with :memory:.
+        # Use a file, because threads and processes can't share a :memory: database.
         name = names.get(alias, str(SQLITE_FOLDER / f"{alias}.sqlite3"))
         options = SQLITE_OPTIONS[os.environ.get("LEASEQUEUE_TEST_SQLITE", "wal")]
-        place = {"OPTIONS": options}
+        connection_settings = {"OPTIONS": options}
     else:
         name = names.get(alias, f"leasequeue_{RUN}_{alias}")
-        place = _server()
+        connection_settings = _server_settings()
     return {
         "ENGINE": ENGINES[DATABASE],
         "NAME": name,
         "TEST": {"NAME": name},
-        **place,
+        **connection_settings,
     }
 
 
-def _server():
+def _server_settings():
     variable = f"LEASEQUEUE_TEST_{DATABASE.upper()}_URL"
     if variable not in os.environ:
         raise RuntimeError(
@@ -83,11 +87,12 @@ def _server():
 
 
 if DATABASE == "sqlite" and "LEASEQUEUE_TEST_RUN" in os.environ:
-    SQLITE_FOLDER.mkdir(exist_ok=True)  # for trials by hand; see also conftest.py
+    # This is for manual runs. Under pytest, conftest.py creates the directory.
+    SQLITE_FOLDER.mkdir(exist_ok=True)
 
-DATABASES = {alias: _database(alias) for alias in ("default", "other")}
+DATABASES = {alias: _database_settings(alias) for alias in ("default", "other")}
 LEASEQUEUE = json.loads(os.environ.get("LEASEQUEUE_TEST_SETTINGS", "{}"))
-# Unknown to Django 5.2, and without effect there.
+# Django 5.2 ignores this setting.
 TASKS = {
     "default": {
         "BACKEND": "django_leasequeue.backend.LeaseQueueBackend",
@@ -122,20 +127,20 @@ TEMPLATES = [
         },
     },
 ]
-# Tests of short leases run atomic toys as well, which by then have too long a timeout.
+# Tests with short leases also load atomic test tasks, whose timeouts are too long for such leases.
 SILENCED_SYSTEM_CHECKS = ["leasequeue.E202"]
 ROOT_URLCONF = "tests.urls"
 STATIC_URL = "static/"
-# Not the one that the package sets for itself.
+# This deliberately differs from the package's own default_auto_field.
 DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 SECRET_KEY = "only for tests"
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 USE_TZ = True
-# Neither UTC nor whole hours from it, with DST: a time taken for UTC by mistake shows.
+# This zone has DST and a half-hour offset, which exposes times that are mistaken for UTC.
 TIME_ZONE = "America/St_Johns"
 
-# The processes that the tests start show no pages, and start sooner without the apps for
-# them. Other projects of the tests start workers beside the admin.
-if _IS_IN_USE and "LEASEQUEUE_TEST_NAMES" in os.environ:
+# The subprocesses that the tests start serve no pages, and start faster without the
+# admin apps. Other test projects cover workers with the admin installed.
+if _IS_ACTIVE_SETTINGS_MODULE and "LEASEQUEUE_TEST_NAMES" in os.environ:
     INSTALLED_APPS = ["django_leasequeue", "tests"]
     del MIDDLEWARE, TEMPLATES, ROOT_URLCONF

@@ -1,4 +1,4 @@
-"""Toy tasks. `tests` is an installed app, so workers find them here."""
+"""Simple tasks for the tests. Workers discover them because `tests` is an installed app."""
 
 import os
 
@@ -18,25 +18,27 @@ def fail(message="as asked"):
 
 @task
 def record_effect(name):
-    """Leave a row."""
+    """Create an Effect row."""
     Effect.objects.create(name=name, pid=os.getpid())
 
 
 @task(atomic=True, timeout=250)
 def record_effect_atomically(name):
-    """Leave a row in the transaction that also ends the job."""
+    """Create an Effect row in the same transaction that marks the job as finished."""
     Effect.objects.create(name=name, pid=os.getpid())
 
 
 @task
 def record_run(path, word):
-    """Append a line to a file, whole even when several processes do so at once."""
+    """Append a line to a file in a single write, which is safe with concurrent processes."""
     _append(path, word)
 
 
 @task
 def announce_then_wait(path, word=""):
-    """Say '<pid> <word>' to helpers.Announcement, and wait until it says to go on."""
+    """Send '<pid> <word>' to the test's Announcement, and block until the test releases
+    the task.
+    """
     _append(path, f"{os.getpid()} {word}".rstrip())
     with open(f"{path}.go", "rb", buffering=0) as go:
         go.read(1)

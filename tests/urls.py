@@ -1,4 +1,4 @@
-"""The test project has an admin and nothing else."""
+"""URLs of the test project, which consist only of the admin."""
 
 from django.contrib import admin
 from django.urls import path

@@ -9,7 +9,7 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Queue, Schedule, Tally
 from tests.admin.pages import create_step, page
 from tests.admin.pseudo_language import untranslated_strings, use_pseudo_language
-from tests.browser.pages import answers
+from tests.browser.pages import crawl
 from tests.support.factories import JobFactory, make_worker
 from tests.support.scheduling import a_schedule
 
@@ -109,7 +109,7 @@ def sample_rows(admin_user):
 def test_all_page_text_is_translatable(admin_client, sample_rows):
     untranslated = {}
     with use_pseudo_language():
-        responses = answers(admin_client, "/admin/leasequeue/")
+        responses = crawl(admin_client, "/admin/leasequeue/")
     assert len(responses) > 20
     for path, response in responses.items():
         collect_untranslated(untranslated, path, response)

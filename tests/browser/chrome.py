@@ -1,4 +1,4 @@
-"""A Chromium without a window, that speaks to this machine alone."""
+"""Start a headless Chromium that can only connect to this machine."""
 
 import os
 
@@ -10,7 +10,7 @@ from tests.browser.programs import Programs
 
 # Width and height in CSS pixels.
 PHONE, DESKTOP = (390, 844), (1280, 800)
-# Work that no test sees: the browser's own controls, and a new frame for every page.
+# Disabled to save time: the browser's own UI, and creating a new frame for every page.
 UNUSED_FEATURES = [
     "BackForwardCache",
     "InitialWebUI",
@@ -24,12 +24,12 @@ UNUSED_FEATURES = [
 ]
 ARGUMENTS = [
     "--headless=new",
-    "--kiosk",  # no toolbar to paint
+    "--kiosk",  # This avoids painting a toolbar.
     f"--disable-features={','.join(UNUSED_FEATURES)}",
     "--disable-software-rasterizer",
     "--hide-scrollbars",
     "--disable-gpu",
-    "--disable-dev-shm-usage",  # a container's may be too small
+    "--disable-dev-shm-usage",  # /dev/shm may be too small in a container.
     "--disable-background-networking",
     "--disable-component-update",
     "--disable-default-apps",
@@ -37,31 +37,36 @@ ARGUMENTS = [
     "--no-default-browser-check",
     "--no-first-run",
     "--lang=en",
-    # Whatever still wants to go out finds no address.
+    # Make every host name except 127.0.0.1 fail to resolve.
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 ]
 
 
 def start(programs: Programs) -> webdriver.Chrome:
-    """Start the browser; `quit()` ends it. Nothing is fetched and nothing is reported."""
+    """Start the browser and return its driver, with Selenium's downloads and telemetry disabled.
+
+    The caller must call `quit()` on the driver.
+    """
     os.environ |= {"SE_OFFLINE": "true", "SE_AVOID_STATS": "true"}
     options = webdriver.ChromeOptions()
     options.binary_location = str(programs.chromium)
     for argument in ARGUMENTS:
         options.add_argument(argument)
     if os.getuid() == 0:
-        options.add_argument("--no-sandbox")  # Chromium has none for root
+        # Chromium's sandbox doesn't work for root.
+        options.add_argument("--no-sandbox")
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
-    driver = _driver(programs, options)
-    # A little less than Selenium waits for the driver. Of itself it ends scripts after 30 s.
+    driver = _start_driver(programs, options)
+    # These timeouts are slightly shorter than Selenium's timeout for the driver. By
+    # default, the driver aborts scripts after 30 seconds.
     driver.set_page_load_timeout(110)
     driver.set_script_timeout(110)
-    show(driver)
+    set_viewport(driver)
     return driver
 
 
-def _driver(programs, options):
-    """Start both programs; once more if a busy machine was too slow for Selenium's limits."""
+def _start_driver(programs, options):
+    """Start Chromium and chromedriver, retrying once in case a busy machine caused a timeout."""
 
     def start_once():
         service = webdriver.ChromeService(executable_path=str(programs.chromedriver))
@@ -73,8 +78,8 @@ def _driver(programs, options):
         return start_once()
 
 
-def show(driver, size=DESKTOP, theme="light"):
-    """Have pages laid out in this size, as a reader of this theme sees them."""
+def set_viewport(driver, size=DESKTOP, theme="light"):
+    """Set the viewport size and the preferred colour scheme ("light" or "dark")."""
     width, height = size
     driver.execute_cdp_cmd(
         "Emulation.setDeviceMetricsOverride",
@@ -89,8 +94,10 @@ def show(driver, size=DESKTOP, theme="light"):
     driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
 
 
-def complaints(driver):
-    """Return what the console says since it was last asked: violations, errors, 404s."""
+def get_console_errors(driver):
+    """Return the console's errors and warnings since the last call, such as CSP
+    violations or 404s.
+    """
     return [
         entry["message"]
         for entry in driver.get_log("browser")

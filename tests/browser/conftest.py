@@ -1,4 +1,4 @@
-"""The browser and the server of the session, and the visitor of each test."""
+"""Fixtures for the browser and HTTP server (per session) and the logged-in visitor (per test)."""
 
 import pytest
 from django.conf import settings
@@ -11,29 +11,29 @@ from tests.support.databases.server_programs import ServerMissing
 
 @pytest.fixture(scope="session")
 def chrome():
-    """The browser, started once; skips where there is none."""
+    """Yield the browser's driver, or skip the test if no browser is installed."""
     if settings.DATABASE != "sqlite":
         pytest.skip("pages are alike on every database: see SQLite")
     try:
-        found = programs.find()
+        browser_programs = programs.find()
     except ServerMissing as missing:
         pytest.skip(str(missing))
-    driver = start(found)
+    driver = start(browser_programs)
     yield driver
     driver.quit()
 
 
 @pytest.fixture(scope="session")
-def served():
-    """The URL of the test project, under a strict policy."""
-    with server.running(settings.MIDDLEWARE) as url:
+def server_url():
+    """Yield the URL of the test project, served with a strict Content-Security-Policy."""
+    with server.run_server(settings.MIDDLEWARE) as url:
         yield url
 
 
 @pytest.fixture
-def visitor(chrome, served, admin_client):
-    """A superuser in the browser; what the console still says then fails the test."""
-    visitor = Visitor(chrome, served)
+def visitor(chrome, server_url, admin_client):
+    """Yield a Visitor that is logged in as a superuser."""
+    visitor = Visitor(chrome, server_url)
     visitor.log_in(admin_client)
     yield visitor
     visitor.leave()

@@ -1,4 +1,4 @@
-"""URLs of a project whose only admin is a site of its own, with the models registered by hand."""
+"""URLs of a project that uses only a custom AdminSite, with the models registered manually."""
 
 from django.contrib.admin import AdminSite
 from django.urls import path

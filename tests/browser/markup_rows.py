@@ -1,4 +1,4 @@
-"""Rows of every kind, in which every text is markup that would run if it were taken so."""
+"""Rows for XSS tests: every string is markup that runs a script unless it is escaped."""
 
 import itertools
 
@@ -10,10 +10,10 @@ from tests.support.scheduling import a_schedule
 SCRIPT = "<script>window.ran = 1</script>"
 HANDLER = '"><img src=x onerror="window.ran = 1">'
 MARKUP = SCRIPT + HANDLER
-LONG = MARKUP + "wide" * 60
+LONG_MARKUP = MARKUP + "wide" * 60
 ERROR = {
     **dict.fromkeys(("exception_class", "message", "worker"), MARKUP),
-    "traceback": f"Traceback\n  File {MARKUP}\n    {LONG}\n",
+    "traceback": f"Traceback\n  File {MARKUP}\n    {LONG_MARKUP}\n",
     "attempt": 1,
     "at": "2026-01-02T03:04:05+00:00",
     "times": 3,
@@ -22,24 +22,24 @@ ERROR = {
 STATES = ("scheduled", "leased", "expired", "succeeded", "failed", "cancelled")
 
 
-def fill():
-    """Make them."""
+def create_rows():
+    """Create jobs in every state, workers, queues and schedules, and return the jobs."""
     numbers = itertools.count()
     for state in ("pending", *STATES):
         number = next(numbers)
         job = JobFactory(
             **({} if state == "pending" else {state: True}),
             queue=MARKUP,
-            task=LONG,
+            task=LONG_MARKUP,
             group=MARKUP,
-            dedup_id=f"{number} {LONG}",
+            dedup_id=f"{number} {LONG_MARKUP}",
             released_dedup_id=MARKUP,
             worker=MARKUP,
             worker_ids=f"{MARKUP}\n{MARKUP}",
             concurrency_key=MARKUP,
             concurrency_limit=2,
             schedule=MARKUP,
-            args=[LONG],
+            args=[LONG_MARKUP],
             kwargs={MARKUP: [MARKUP]},
             next_args=[MARKUP],
             next_kwargs={MARKUP: 1},

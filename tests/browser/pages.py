@@ -1,4 +1,4 @@
-"""Which pages of the admin there are: those that a reader gets to by its links."""
+"""Discover the admin's pages by following its links."""
 
 import re
 from collections import Counter
@@ -7,45 +7,51 @@ from urllib.parse import urlsplit
 
 from django.urls import resolve
 
-# Of Django's own: what ends the session or leads elsewhere, and orders of a list.
-NOT_OURS = re.compile(
+# Matches URLs of Django's own that aren't followed: logging in and out, other apps, and
+# differently sorted lists.
+IGNORED_URL_RE = re.compile(
     r"/(logout|login|password_change|jsi18n|auth|r)/|_changelist_filters|\?o="
 )
 
 
-def linked(client, root, each=8):
-    """Return the paths of our pages under the site's `root`: see answers()."""
-    return list(answers(client, root, each))
+def get_linked_paths(client, root, max_per_model=8):
+    """Return the paths of the queue's admin pages under `root`. See crawl()."""
+    return list(crawl(client, root, max_per_model))
 
 
-def answers(client, root, each=8):
-    """Return our pages under the site's `root`, by its links: path -> response.
+def crawl(client, root, max_per_model=8):
+    """Follow the links under `root`, and return a dict of path to response.
 
-    Of the pages of all rows of a model the first `each`, of each list with its filters up
-    to three, and of all others one, as of the questions of one action.
+    For each model, visit at most `max_per_model` change pages and up to three variants
+    of the filtered list. Visit every other view, such as an action's confirmation page,
+    only once.
     """
-    found, counts = {}, Counter()
-    waiting = [root]
-    while waiting:
-        path = waiting.pop(0)
+    responses, counts = {}, Counter()
+    pending_paths = [root]
+    while pending_paths:
+        path = pending_paths.pop(0)
         view = resolve(urlsplit(path).path).view_name
         kind = view.rpartition("_")[2]
-        most = {"change": each, "changelist": min(each, 3)}.get(kind, 1)
-        if path in found or counts[view] == most:
+        limit = {"change": max_per_model, "changelist": min(max_per_model, 3)}.get(
+            kind, 1
+        )
+        if path in responses or counts[view] == limit:
             continue
         counts[view] += 1
-        response = found[path] = client.get(path, follow=True)
+        response = responses[path] = client.get(path, follow=True)
         assert response.status_code == 200, (path, response.status_code)
-        waiting += [one for one in _links(response, path) if one.startswith(root)]
-    return found
+        pending_paths += [
+            link for link in _extract_links(response, path) if link.startswith(root)
+        ]
+    return responses
 
 
-def _links(response, path):
+def _extract_links(response, path):
     for link in re.findall(r'<a\b[^>]*?\shref="([^"]*)"', response.content.decode()):
-        address = urlsplit(unescape(link))
-        if address.netloc or address.scheme or not (address.path or address.query):
+        url = urlsplit(unescape(link))
+        if url.netloc or url.scheme or not (url.path or url.query):
             continue
-        target = address.path or path.partition("?")[0]
-        target += f"?{address.query}" if address.query else ""
-        if not NOT_OURS.search(target):
+        target = url.path or path.partition("?")[0]
+        target += f"?{url.query}" if url.query else ""
+        if not IGNORED_URL_RE.search(target):
             yield target

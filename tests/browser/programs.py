@@ -1,4 +1,4 @@
-"""Where the machine keeps the browser of the tests, and the program that drives it."""
+"""Locate the Chromium and chromedriver executables for the browser tests."""
 
 import os
 import shutil
@@ -9,24 +9,27 @@ from tests.support.databases.server_programs import ServerMissing
 
 # Debian's names for the packages.
 PACKAGES = ["chromium", "chromium-driver"]
-# A snap can neither read nor write most of what a test gives it.
-SNAP = (
+# A snap package is sandboxed and can't access most of the files that the tests give it.
+SNAP_ERROR_MESSAGE = (
     "Ubuntu's chromium is a snap, which these tests can't drive: install Google Chrome and "
     "the chromedriver of the same version, and set CHROMIUM and CHROMEDRIVER to their paths"
 )
 
 
 class Programs(NamedTuple):
-    """The executables of a browser and of its driver, of the same version."""
+    """The paths of a browser and of its driver, which must have the same version."""
 
     chromium: Path
     chromedriver: Path
 
 
 def find():
-    """Return the Programs: of CHROMIUM and CHROMEDRIVER, else Debian's. Raises ServerMissing."""
-    chromium = _named("CHROMIUM", "chromium", "google-chrome")
-    driver = _named("CHROMEDRIVER", "chromedriver")
+    """Return the executables set in CHROMIUM and CHROMEDRIVER, or else those on PATH.
+
+    Raise ServerMissing if either is missing.
+    """
+    chromium = _find_executable("CHROMIUM", "chromium", "google-chrome")
+    driver = _find_executable("CHROMEDRIVER", "chromedriver")
     missing = [
         package
         for package, path in zip(PACKAGES, (chromium, driver), strict=True)
@@ -37,20 +40,20 @@ def find():
     return Programs(chromium, driver)
 
 
-def come_as_snaps(release=Path("/etc/os-release")):
-    """Whether apt-get would install a snap here."""
+def apt_installs_snaps(release=Path("/etc/os-release")):
+    """Return whether apt-get would install Chromium as a snap, as it does on Ubuntu."""
     lines = release.read_text().splitlines() if release.exists() else []
-    words = dict(line.split("=", 1) for line in lines if "=" in line)
-    words = {key: value.strip("\"'") for key, value in words.items()}
-    return "ubuntu" in (words.get("ID"), *words.get("ID_LIKE", "").split())
+    fields = dict(line.split("=", 1) for line in lines if "=" in line)
+    fields = {key: value.strip("\"'") for key, value in fields.items()}
+    return "ubuntu" in (fields.get("ID"), *fields.get("ID_LIKE", "").split())
 
 
-def _named(variable, *names):
+def _find_executable(variable, *names):
     override = os.environ.get(variable)
     if override:
         return Path(override)
-    found = (shutil.which(name) for name in names)
-    return next((Path(path) for path in found if path and not _is_snap(path)), None)
+    paths = (shutil.which(name) for name in names)
+    return next((Path(path) for path in paths if path and not _is_snap(path)), None)
 
 
 def _is_snap(path):

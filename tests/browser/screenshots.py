@@ -1,9 +1,9 @@
-"""Pictures of the admin, with the example shop's rows: `python -m tests.browser.screenshots`.
+"""Take screenshots of the admin, filled with data for the example shop.
 
-    python -m tests.browser.screenshots                 # docs/images, what the docs show
-    python -m tests.browser.screenshots --all FOLDER    # each page in every size and theme
+    python -m tests.browser.screenshots                 # the images in docs/images
+    python -m tests.browser.screenshots --all TEMP_DIRECTORY    # each page in every size and theme
 
-Needs Chromium, as the tests in this folder do, and Pillow, which makes the pictures small.
+Requires Chromium, like the tests in this directory, and Pillow to compress the images.
 """
 
 import argparse
@@ -17,9 +17,9 @@ from pathlib import Path
 import django
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-FOLDER = tempfile.TemporaryDirectory(prefix="leasequeue-pictures-")
+TEMP_DIRECTORY = tempfile.TemporaryDirectory(prefix="leasequeue-pictures-")
 os.environ["DJANGO_SETTINGS_MODULE"] = "config.settings"
-os.environ["SHOP_DATABASE"] = f"{FOLDER.name}/shop.sqlite3"
+os.environ["SHOP_DATABASE"] = f"{TEMP_DIRECTORY.name}/shop.sqlite3"
 sys.path.insert(0, str(ROOT / "example_project"))
 django.setup()
 
@@ -35,28 +35,28 @@ from tests.browser.visitor import Visitor  # noqa: E402
 IMAGES = ROOT / "docs" / "images"
 COLOURS = 128
 JOBS = "/admin/leasequeue/job/"
-LONG = (1280, 1000)
-# What the docs show: picture -> (page, size, theme).
-SHOWN = {
+TALL_DESKTOP = (1280, 1000)
+# The screenshots used in the docs. Maps each image name to (page, size, theme).
+DOCS_SCREENSHOTS = {
     "job-list": ("jobs", chrome.DESKTOP, "light"),
     "job-list-phone": ("jobs", chrome.PHONE, "dark"),
-    "job-page": ("job", LONG, "light"),
-    "dashboard": ("dashboard", LONG, "dark"),
+    "job-page": ("job", TALL_DESKTOP, "light"),
+    "dashboard": ("dashboard", TALL_DESKTOP, "dark"),
     "dashboard-phone": ("dashboard", chrome.PHONE, "light"),
 }
 
 
 @contextlib.contextmanager
-def visiting():
-    """Yield a Visitor of the shop, logged in as its owner."""
-    with FOLDER, contextlib.closing(connections["default"]):
+def shop_visitor():
+    """Serve the example shop, and yield a Visitor that is logged in as a superuser."""
+    with TEMP_DIRECTORY, contextlib.closing(connections["default"]):
         call_command("migrate", verbosity=0)
-        shop.fill()
+        shop.create_rows()
         client = Client()
         client.force_login(User.objects.create_superuser("ann", first_name="Ann"))
         with (
             override_settings(TIME_ZONE="Europe/Paris", DEBUG=False),
-            server.running(settings.MIDDLEWARE) as url,
+            server.run_server(settings.MIDDLEWARE) as url,
         ):
             driver = chrome.start(programs.find())
             try:
@@ -67,10 +67,10 @@ def visiting():
                 driver.quit()
 
 
-def pages():
-    """Return the address of each page that can be had."""
-    failed = shop.the_failed()
-    waiting = failed.__class__.objects.filter(task=shop.COUNT).latest("pk")
+def get_page_urls():
+    """Return the URL of each page that can be captured, by page name."""
+    failed = shop.get_failed_job()
+    waiting = failed.__class__.objects.filter(task=shop.STOCKTAKE_TASK).latest("pk")
     running = failed.__class__.objects.filter(status="running").latest("pk")
     return {
         "jobs": JOBS,
@@ -91,18 +91,18 @@ def pages():
     }
 
 
-def take(visitor, path, size, theme, file, whole=False):
-    """Store a picture of a page, as wide as the size and, if `whole`, as long as it is."""
-    shop.stay_alive()
-    visitor.show(size, theme)
+def take_screenshot(visitor, path, size, theme, file, full_page=False):
+    """Save a screenshot of a page at the given size or, if `full_page`, at its full height."""
+    shop.refresh_workers()
+    visitor.set_viewport(size, theme)
     visitor.open(path)
-    if whole:
+    if full_page:
         height = visitor.run("return document.documentElement.scrollHeight")
-        visitor.show((size[0], min(height, 4000)), theme)
-    _store(visitor.driver.get_screenshot_as_png(), file)
+        visitor.set_viewport((size[0], min(height, 4000)), theme)
+    _save_compressed(visitor.driver.get_screenshot_as_png(), file)
 
 
-def _store(png, file):
+def _save_compressed(png, file):
     from PIL import Image
 
     picture = Image.open(BytesIO(png)).convert("RGB")
@@ -117,21 +117,23 @@ def main():
     parser.add_argument("--all", type=Path, metavar="FOLDER", help="where to put all")
     parser.add_argument("--page", action="append", help="only this page, with --all")
     options = parser.parse_args()
-    with visiting() as visitor:
-        addresses = pages()
+    with shop_visitor() as visitor:
+        urls = get_page_urls()
         if options.all is None:
             IMAGES.mkdir(exist_ok=True)
-            for name, (page, size, theme) in SHOWN.items():
-                take(visitor, addresses[page], size, theme, IMAGES / f"{name}.png")
+            for name, (page, size, theme) in DOCS_SCREENSHOTS.items():
+                take_screenshot(
+                    visitor, urls[page], size, theme, IMAGES / f"{name}.png"
+                )
             return
         options.all.mkdir(exist_ok=True, parents=True)
-        for page, path in addresses.items():
+        for page, path in urls.items():
             if options.page and page not in options.page:
                 continue
-            for size, word in ((chrome.DESKTOP, "desktop"), (chrome.PHONE, "phone")):
+            for size, device in ((chrome.DESKTOP, "desktop"), (chrome.PHONE, "phone")):
                 for theme in ("light", "dark"):
-                    file = options.all / f"{page}-{word}-{theme}.png"
-                    take(visitor, path, size, theme, file, whole=True)
+                    file = options.all / f"{page}-{device}-{theme}.png"
+                    take_screenshot(visitor, path, size, theme, file, full_page=True)
 
 
 if __name__ == "__main__":

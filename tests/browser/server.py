@@ -14,21 +14,21 @@ POLICY = "default-src 'self'"
 
 
 class StrictPolicy:
-    """A middleware that lets a page use the project's own files, and nothing else."""
+    """Middleware that allows pages to load resources only from the project's own origin."""
 
     def __init__(self, get_response):
         self.get_response = get_response
 
     def __call__(self, request):
-        if request.path == "/favicon.ico":  # browsers ask for it by themselves
+        if request.path == "/favicon.ico":  # Browsers request this automatically.
             return HttpResponse(status=204)
         response = self.get_response(request)
         response["Content-Security-Policy"] = POLICY
         return response
 
 
-class CachedFiles(StaticFilesHandler):
-    """Serves static files so that the browser asks for each only once."""
+class CachingStaticFilesHandler(StaticFilesHandler):
+    """A static files handler that lets the browser cache each file."""
 
     def serve(self, request):
         response = super().serve(request)
@@ -36,18 +36,18 @@ class CachedFiles(StaticFilesHandler):
         return response
 
 
-class Quiet(WSGIRequestHandler):
+class QuietRequestHandler(WSGIRequestHandler):
     def log_message(self, *args):
         pass
 
 
 @contextlib.contextmanager
-def running(middleware):
-    """Serve the test project, and the static files of its apps; yields the URL."""
+def run_server(middleware):
+    """Serve the test project and its apps' static files in a thread, and yield the URL."""
     names = [f"{__name__}.StrictPolicy", *middleware]
     with override_settings(MIDDLEWARE=names):
-        application = CachedFiles(WSGIHandler())
-    server = ThreadedWSGIServer((HOST, 0), Quiet)
+        application = CachingStaticFilesHandler(WSGIHandler())
+    server = ThreadedWSGIServer((HOST, 0), QuietRequestHandler)
     server.set_app(application)
     thread = threading.Thread(target=server.serve_forever, args=(0.05,))
     thread.start()

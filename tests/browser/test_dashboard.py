@@ -1,4 +1,4 @@
-"""The dashboard's script: new figures come by themselves, and the reader stays where they are."""
+"""The dashboard's script refreshes the figures without disturbing the user's view of the page."""
 
 import pytest
 from selenium.webdriver.common.keys import Keys
@@ -15,8 +15,8 @@ DASHBOARD = f"{JOBS}dashboard/"
 
 
 @pytest.fixture
-def board(visitor, monkeypatch):
-    """The dashboard, which refreshes often; with a queue and enough to scroll."""
+def dashboard_page(visitor, monkeypatch):
+    """Open the dashboard with a short refresh interval and enough queues to scroll."""
     monkeypatch.setattr(dashboard, "EVERY", 0.05)
     before = whole_minute(database_now("default")) - MINUTE
     Tally.objects.create(minute=before, succeeded=5)
@@ -26,73 +26,76 @@ def board(visitor, monkeypatch):
     return visitor
 
 
-def ready(visitor):
+def get_ready_count(visitor):
     return visitor.run(
         "return document.querySelector('.leasequeue-tiles dd')?.textContent"
     )
 
 
-def test_figures_come_by_themselves_and_the_reader_stays(board):
-    """Focus, what is open and what is looked at are kept."""
-    board.run(
+def test_auto_refresh_updates_figures_and_preserves_page_state(dashboard_page):
+    """The focus, expanded sections and scroll position are preserved."""
+    dashboard_page.run(
         "document.querySelector('details').open = true;"
         "window.same = true;"
         "const link = document.querySelector('[data-key=\"queue queue 20\"]');"
         "link.focus(); window.scrollTo(0, 700);"
     )
-    before = board.run("return window.scrollY")
+    before = dashboard_page.run("return window.scrollY")
     assert before > 0
     JobFactory.create_batch(5, queue="queue 00")
-    eventually(lambda: ready(board) == "35")
-    assert board.run("return window.same")  # the page itself was not loaded again
-    assert board.run("return document.activeElement.dataset.key") == "queue queue 20"
-    assert board.run("return document.querySelector('details').open")
-    assert abs(board.run("return window.scrollY") - before) < 200
+    eventually(lambda: get_ready_count(dashboard_page) == "35")
+    assert dashboard_page.run("return window.same")  # The page itself was not reloaded.
+    assert (
+        dashboard_page.run("return document.activeElement.dataset.key")
+        == "queue queue 20"
+    )
+    assert dashboard_page.run("return document.querySelector('details').open")
+    assert abs(dashboard_page.run("return window.scrollY") - before) < 200
 
 
-def test_it_stops_when_it_is_told_to(board):
-    board.click("#leasequeue-toggle")
-    assert "Not refreshed." in board.text()
+def test_auto_refresh_can_be_paused_and_resumed(dashboard_page):
+    dashboard_page.click("#leasequeue-toggle")
+    assert "Not refreshed." in dashboard_page.text()
     JobFactory(queue="queue 00")
-    # By hand it goes on as before, without loading the page.
-    board.run("window.old = document.querySelector('.leasequeue-tiles')")
-    board.click("#leasequeue-reload")
-    eventually(lambda: ready(board) == "31")
-    assert board.run("return window.old.isConnected") is False
-    assert "Not refreshed." in board.text()
-    board.click("#leasequeue-toggle")
+    # A manual refresh still works while paused, and doesn't reload the page.
+    dashboard_page.run("window.old = document.querySelector('.leasequeue-tiles')")
+    dashboard_page.click("#leasequeue-reload")
+    eventually(lambda: get_ready_count(dashboard_page) == "31")
+    assert dashboard_page.run("return window.old.isConnected") is False
+    assert "Not refreshed." in dashboard_page.text()
+    dashboard_page.click("#leasequeue-toggle")
     JobFactory(queue="queue 00")
-    eventually(lambda: ready(board) == "32")
-    assert "Not refreshed." not in board.text()
+    eventually(lambda: get_ready_count(dashboard_page) == "32")
+    assert "Not refreshed." not in dashboard_page.text()
 
 
-def test_it_says_when_the_server_can_not_be_reached(board):
-    board.run(
+def test_shows_message_when_server_is_unreachable(dashboard_page):
+    dashboard_page.run(
         "window.real = window.fetch; window.fetch = () => Promise.reject(new Error())"
     )
-    eventually(lambda: "The server can't be reached" in board.text())
-    # Stopped and started, it tries at once.
-    board.click("#leasequeue-toggle")
-    board.run("window.fetch = window.real")
+    eventually(lambda: "The server can't be reached" in dashboard_page.text())
+    # Pausing and resuming triggers an immediate retry.
+    dashboard_page.click("#leasequeue-toggle")
+    dashboard_page.run("window.fetch = window.real")
     JobFactory(queue="queue 00")
-    board.click("#leasequeue-toggle")
-    eventually(lambda: ready(board) == "31")
-    assert "can't be reached" not in board.text()
+    dashboard_page.click("#leasequeue-toggle")
+    eventually(lambda: get_ready_count(dashboard_page) == "31")
+    assert "can't be reached" not in dashboard_page.text()
 
 
-def test_it_says_when_it_is_logged_out(board):
-    board.driver.delete_all_cookies()
-    eventually(lambda: "Reload the page to log in" in board.text())
-    assert board.run(
+def test_shows_message_when_session_has_ended(dashboard_page):
+    dashboard_page.driver.delete_all_cookies()
+    eventually(lambda: "Reload the page to log in" in dashboard_page.text())
+    assert dashboard_page.run(
         "return document.querySelector('#leasequeue-region table') !== null"
     )
 
 
-def test_a_key_opens_the_page_that_pauses_a_queue(board):
-    """The button of its row, however often the row was replaced."""
-    board.click("#leasequeue-toggle")
+def test_enter_key_opens_pause_queue_page(dashboard_page):
+    """The button in a queue's row still works after refreshes have replaced the row."""
+    dashboard_page.click("#leasequeue-toggle")
     button = '[data-key="verb queue 07"]'
-    board.driver.find_element("css selector", button).send_keys(Keys.ENTER)
-    eventually(lambda: 'name="reason"' in board.driver.page_source)
-    assert "queue 07" in board.text()
-    board.check("the answer")
+    dashboard_page.driver.find_element("css selector", button).send_keys(Keys.ENTER)
+    eventually(lambda: 'name="reason"' in dashboard_page.driver.page_source)
+    assert "queue 07" in dashboard_page.text()
+    dashboard_page.assert_no_errors("the answer")

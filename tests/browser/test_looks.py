@@ -1,4 +1,4 @@
-"""How pages look: nothing out of sight on a phone, and everything can be read."""
+"""Layout and accessibility: pages fit on a phone, and text has sufficient contrast."""
 
 import re
 
@@ -6,12 +6,12 @@ import pytest
 
 from tests.browser import shop
 from tests.browser.chrome import PHONE
-from tests.browser.pages import linked
+from tests.browser.pages import get_linked_paths
 from tests.support.factories import JobFactory
 
-# What stands on each element of ours that has a text: its colour, and the backgrounds
-# behind it, nearest first.
-COLOURS = """
+# For each of the package's elements that contains text, this script returns the class
+# name, the text colour, and the background colours behind it, nearest first.
+GET_COLOURS_SCRIPT = """
 const found = [];
 for (const one of document.querySelectorAll('[class*=leasequeue-]')) {
   const texts = [...one.childNodes].filter(node => node.nodeType === Node.TEXT_NODE);
@@ -26,43 +26,45 @@ return found;
 
 @pytest.mark.slow
 def test_no_page_is_wider_than_a_phone(visitor, admin_client):
-    """Tables and long lines scroll in their own boxes."""
-    shop.fill()
+    """Wide tables and long lines must scroll inside their own containers."""
+    shop.create_rows()
     long = JobFactory(task="billing.tasks.deliver_webhook_to_partner_endpoint")
-    visitor.show(PHONE)
-    paths = linked(admin_client, "/admin/leasequeue/", each=3)
+    visitor.set_viewport(PHONE)
+    paths = get_linked_paths(admin_client, "/admin/leasequeue/", max_per_model=3)
     for path in [f"/admin/leasequeue/job/{long.pk}/change/", *paths]:
         visitor.open(path)
         width = visitor.run("return document.documentElement.scrollWidth")
         assert width <= PHONE[0], path
-        beyond = visitor.run(
+        overflowing = visitor.run(
             "return [...document.querySelectorAll('input, select, textarea, a, pre, svg')]"
             ".filter(one => one.checkVisibility() && !one.closest('.results, table, nav')"
             " && one.getBoundingClientRect().right > innerWidth)"
             ".map(one => one.outerHTML.slice(0, 200))"
         )
-        assert not beyond, path
+        assert not overflowing, path
 
 
 @pytest.mark.slow
-def test_what_has_a_colour_of_ours_can_be_read(visitor, admin_client):
-    """WCAG 2.1, level AA: a contrast of 4.5 for text of this size, in light and in dark."""
-    shop.fill()
+def test_coloured_text_has_sufficient_contrast(visitor, admin_client):
+    """WCAG 2.1 level AA requires a contrast ratio of 4.5 for this text size, in both themes."""
+    shop.create_rows()
     seen = set()
-    for path in linked(admin_client, "/admin/leasequeue/", each=1):
+    for path in get_linked_paths(admin_client, "/admin/leasequeue/", max_per_model=1):
         visitor.open(path)
         for theme in ("light", "dark"):
-            visitor.show(theme=theme)
-            for name, colour, behind in visitor.run(COLOURS):
-                ratio = contrast(parse(colour)[:3], standing_on(behind))
-                assert ratio >= 4.5, (path, theme, name, colour, behind, ratio)
+            visitor.set_viewport(theme=theme)
+            for name, colour, backgrounds in visitor.run(GET_COLOURS_SCRIPT):
+                ratio = contrast(
+                    parse_colour(colour)[:3], blend_backgrounds(backgrounds)
+                )
+                assert ratio >= 4.5, (path, theme, name, colour, backgrounds, ratio)
                 seen.add(name.split()[-1])
     for word in ("pending", "running", "succeeded", "failed"):
         assert f"leasequeue-{word}" in seen
 
 
-def parse(colour):
-    """Return a CSS colour as computed: red, green, blue, opacity, each from 0 to 1."""
+def parse_colour(colour):
+    """Parse a computed CSS colour into (red, green, blue, opacity), each from 0 to 1."""
     numbers = [
         float(number) for number in re.findall(r"-?\d*\.?\d+(?:e-?\d+)?", colour)
     ]
@@ -71,21 +73,21 @@ def parse(colour):
     return (*numbers[:3], numbers[3] if len(numbers) > 3 else 1.0)
 
 
-def standing_on(backgrounds):
-    """Return the colour that is seen through these, nearest first."""
-    seen = (1.0, 1.0, 1.0)
+def blend_backgrounds(backgrounds):
+    """Return the colour that results from layering the backgrounds (nearest first) over white."""
+    blended = (1.0, 1.0, 1.0)
     for text in reversed(backgrounds):
-        *colour, opacity = parse(text)
-        seen = [
+        *colour, opacity = parse_colour(text)
+        blended = [
             new * opacity + old * (1 - opacity)
-            for new, old in zip(colour, seen, strict=True)
+            for new, old in zip(colour, blended, strict=True)
         ]
-    return tuple(seen)
+    return tuple(blended)
 
 
-def contrast(one, other):
-    """Return the ratio of WCAG, from 1 to 21."""
-    lighter, darker = sorted(map(luminance, (one, other)), reverse=True)
+def contrast(first, second):
+    """Return the WCAG contrast ratio of two colours, from 1 to 21."""
+    lighter, darker = sorted(map(luminance, (first, second)), reverse=True)
     return (lighter + 0.05) / (darker + 0.05)
 
 

@@ -1,4 +1,4 @@
-"""Every page in a real browser, under a strict Content-Security-Policy."""
+"""Open every admin page in a real browser, under a strict Content-Security-Policy."""
 
 import pytest
 from django.contrib.admin.models import LogEntry
@@ -7,27 +7,29 @@ from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from tests.browser import markup_rows
 from tests.browser.custom_admin_site import ROOT
-from tests.browser.pages import linked
+from tests.browser.pages import get_linked_paths
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually
 
 ADMIN = "/admin/"
-BACKSTAGE = pytest.mark.urls("tests.browser.custom_admin_site")
+use_custom_admin_site = pytest.mark.urls("tests.browser.custom_admin_site")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("root", "each"),
+    ("root", "max_per_model"),
     [
         (ADMIN, 8),
-        # A site of the project's own, and no other in its URLs.
-        pytest.param(ROOT, 1, marks=BACKSTAGE),
+        # This project has only a custom AdminSite in its URLs.
+        pytest.param(ROOT, 1, marks=use_custom_admin_site),
     ],
 )
-def test_no_page_has_a_violation_or_a_missing_file(visitor, admin_client, root, each):
-    """Case 180: and whatever the rows hold is text."""
-    markup_rows.fill()
-    paths = linked(admin_client, root, each)
+def test_no_page_has_a_csp_violation_or_a_missing_file(
+    visitor, admin_client, root, max_per_model
+):
+    """Markup stored in the rows must also be escaped, and never executed."""
+    markup_rows.create_rows()
+    paths = get_linked_paths(admin_client, root, max_per_model)
     assert len(paths) > 10
     for path in paths:
         visitor.open(path)
@@ -35,21 +37,21 @@ def test_no_page_has_a_violation_or_a_missing_file(visitor, admin_client, root, 
         assert not visitor.all("img[src=x]"), path
 
 
-def test_what_the_rows_hold_is_seen_as_it_is(visitor):
-    """Case 180: nothing is lost that looks like markup."""
-    job = markup_rows.fill().filter(status=Status.FAILED).get()
+def test_stored_markup_is_displayed_as_text(visitor):
+    """Values that look like markup are shown in full rather than stripped."""
+    job = markup_rows.create_rows().filter(status=Status.FAILED).get()
     visitor.open(f"/admin/leasequeue/job/{job.pk}/change/")
     visitor.run(
         "for (const one of document.querySelectorAll('details')) one.open = true"
     )
-    seen = visitor.text()
-    for text in (markup_rows.LONG, f"File {markup_rows.MARKUP}"):
-        assert text in seen, text
+    page_text = visitor.text()
+    for text in (markup_rows.LONG_MARKUP, f"File {markup_rows.MARKUP}"):
+        assert text in page_text, text
 
 
-@BACKSTAGE
+@use_custom_admin_site
 def test_jobs_are_cancelled_from_the_list_once_confirmed(visitor):
-    """With the admin's own script for the boxes, on a site of the project's own."""
+    """This uses the admin's "select all" script, on a custom AdminSite."""
     JobFactory.create_batch(3)
     JobFactory(succeeded=True)
     visitor.open(f"{ROOT}leasequeue/job/")
@@ -57,16 +59,16 @@ def test_jobs_are_cancelled_from_the_list_once_confirmed(visitor):
     visitor.click("select[name=action] option[value=cancel]")
     visitor.click("button[name=index]")
     eventually(lambda: "already finished" in visitor.text())
-    visitor.check("the question")
+    visitor.assert_no_errors("the question")
     visitor.click("#content input[type=submit]")
     eventually(lambda: "3 jobs were cancelled" in visitor.text())
-    visitor.check("the answer")
+    visitor.assert_no_errors("the answer")
     assert Job.objects.filter(status=Status.CANCELLED).count() == 3
     assert LogEntry.objects.count() == 3
 
 
-def test_a_schedule_is_made(visitor):
-    """The form, with the admin's own boxes for dates, and the firings that follow."""
+def test_schedule_can_be_created(visitor):
+    """The form works with the admin's date widgets, and the next page lists upcoming ticks."""
     visitor.open("/admin/leasequeue/schedule/add/")
     for name, text in (
         ("name", "nightly"),
@@ -77,5 +79,5 @@ def test_a_schedule_is_made(visitor):
     visitor.type("#id_args", "[1, 2]")
     visitor.click("input[name=_save]")
     eventually(lambda: "its next ticks are listed below" in visitor.text())
-    visitor.check("the new schedule")
+    visitor.assert_no_errors("the new schedule")
     assert len(visitor.all(".field-next_firings tbody tr")) == 20

@@ -1,4 +1,4 @@
-"""A visitor, who looks at pages in the browser."""
+"""A wrapper around the Selenium driver for the browser tests."""
 
 from django.conf import settings
 from selenium.webdriver.common.by import By
@@ -7,14 +7,14 @@ from tests.browser import chrome
 
 
 class Visitor:
-    """Opens pages of one server, and tells what was wrong with each."""
+    """A browser user who opens pages of one server and checks the console for errors."""
 
     def __init__(self, driver, url):
         self.driver = driver
         self.url = url
 
     def log_in(self, client):
-        """Take over the session of a test client."""
+        """Log in by copying the session cookie of a Django test client."""
         self.driver.get(f"{self.url}/static/admin/css/base.css")
         self.driver.add_cookie(
             {
@@ -22,52 +22,52 @@ class Visitor:
                 "value": client.cookies[settings.SESSION_COOKIE_NAME].value,
             }
         )
-        self.complaints()
+        self.get_console_errors()
 
     def leave(self):
-        """Let go of the page, so that no script of it asks anything once the test is over."""
+        """Leave the page and reset the browser, so that no script makes requests after the test."""
         self.driver.get("about:blank")
         self.driver.delete_all_cookies()
-        chrome.show(self.driver)
+        chrome.set_viewport(self.driver)
 
     def open(self, path):
-        """Go to a page; raises if it has anything to complain of."""
+        """Open a page, and assert that it logs no console errors."""
         self.driver.get(f"{self.url}{path}")
-        self.check(path)
+        self.assert_no_errors(path)
 
-    def check(self, where):
-        """Raise if the page that is shown has anything to complain of."""
-        complaints = self.complaints()
-        assert not complaints, (where, complaints)
-        assert self.driver.title, where
+    def assert_no_errors(self, label):
+        """Assert that the current page has a title and has logged no console errors."""
+        errors = self.get_console_errors()
+        assert not errors, (label, errors)
+        assert self.driver.title, label
 
-    def complaints(self):
-        """Return what the console says since it was last asked."""
-        return chrome.complaints(self.driver)
+    def get_console_errors(self):
+        """Return the console's errors and warnings since the last call."""
+        return chrome.get_console_errors(self.driver)
 
-    def show(self, size=chrome.DESKTOP, theme="light"):
-        """See chrome.show()."""
-        chrome.show(self.driver, size, theme)
+    def set_viewport(self, size=chrome.DESKTOP, theme="light"):
+        """Set the viewport size and the colour scheme."""
+        chrome.set_viewport(self.driver, size, theme)
 
     def all(self, selector):
-        """Return the elements of a CSS selector."""
+        """Return all elements that match a CSS selector."""
         return self.driver.find_elements(By.CSS_SELECTOR, selector)
 
     def click(self, selector):
-        """Click the first of a CSS selector."""
+        """Click the first element that matches a CSS selector."""
         self.driver.find_element(By.CSS_SELECTOR, selector).click()
 
     def type(self, selector, text):
-        """Write a text into the first of a CSS selector, in place of what it has."""
+        """Replace the text of the first input that matches a CSS selector."""
         box = self.driver.find_element(By.CSS_SELECTOR, selector)
         box.clear()
         box.send_keys(text)
 
     def run(self, script, *arguments):
-        """Return what a function body in JavaScript returns, by the driver's own door."""
+        """Execute a JavaScript function body through the driver, and return its result."""
         return self.driver.execute_script(script, *arguments)
 
     def text(self):
-        """Return what a reader sees of the page, as far as it is there."""
-        # The driver's own is slow.
+        """Return the page's visible text, or "" if its body hasn't loaded yet."""
+        # Use JavaScript because the driver's own method for getting text is slow.
         return self.run("return document.body ? document.body.innerText : ''")

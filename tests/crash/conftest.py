@@ -1,4 +1,4 @@
-"""Fixtures of the tests that kill and stop real workers."""
+"""Fixtures for the tests that kill and stop real worker processes."""
 
 import pytest
 from django.db import connection
@@ -9,22 +9,22 @@ from tests.support.workers import SETTINGS
 
 @pytest.fixture
 def worker(worker_process):
-    """Start a real worker that knows the tasks of tests.support.tasks.worker_tasks."""
+    """Return a function that starts a real worker with tests.support.tasks.worker_tasks loaded."""
     return lambda *arguments: worker_process(*arguments, settings=SETTINGS)
 
 
 @pytest.fixture(scope="session")
-def spoilt_server():
-    """A server that serves the tests of what befalls a server, one after the other."""
+def disposable_server_process():
+    """A private database server, shared by the tests that stop or reconfigure the server."""
     with private_server.started(max_connections="30") as server:
         yield server
 
 
 @pytest.fixture
-def own_server(request):
-    """Use a private server; returns (the Server, a worker's environment)."""
+def disposable_server(request):
+    """Connect to the private database server; yield (server, environment variables for workers)."""
     if connection.vendor == "sqlite":
         pytest.skip("a file has no server")
-    server = request.getfixturevalue("spoilt_server")
+    server = request.getfixturevalue("disposable_server_process")
     with private_server.used(server) as environment:
         yield server, environment

@@ -1,4 +1,4 @@
-"""Jobs of Django's own tasks in real worker processes."""
+"""Tasks defined with django.tasks, run by real worker processes."""
 
 import pytest
 
@@ -8,8 +8,10 @@ from tests import tasks as own
 from tests.support.tasks import django_tasks as tasks
 
 
-def test_a_task_that_kills_its_process_once(worker_process, settings, tmp_path):
-    """Beside tasks of both decorators; the result tells of both workers."""
+def test_django_task_is_recovered_after_killing_its_process(
+    worker_process, settings, tmp_path
+):
+    """Tasks of both decorators run in the same worker, and the result lists both worker ids."""
     settings.LEASEQUEUE = tasks.SETTINGS
     killed = tasks.die_once.enqueue(str(tmp_path / "died"))
     others = [tasks.answer_soon.enqueue(), tasks.own_id.enqueue()]

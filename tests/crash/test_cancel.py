@@ -1,4 +1,4 @@
-"""Jobs that are cancelled while a real worker runs them."""
+"""Cancelling jobs while a real worker is running them."""
 
 import os
 import signal
@@ -16,17 +16,19 @@ from tests.support.workers import SETTINGS, with_worker_tasks
 
 
 @pytest.fixture(autouse=True)
-def known():
+def register_tasks():
     with with_worker_tasks():
         yield
 
 
 @pytest.fixture
-def running(worker_process, announcement):
-    """Start a worker on a job that waits for its cancel; return the job."""
+def start_running_job(worker_process, announcement):
+    """Return a function that starts a worker and a job that waits to be cancelled."""
 
-    def start(heed, *arguments):
-        job = worker_tasks.wait_for_a_cancel.dispatch(announcement.path, heed).job
+    def start(obeys_cancel, *arguments):
+        job = worker_tasks.wait_for_a_cancel.dispatch(
+            announcement.path, obeys_cancel
+        ).job
         worker_process("--threads=1", *arguments, settings=SETTINGS)
         announcement.wait()
         return job
@@ -35,9 +37,9 @@ def running(worker_process, announcement):
 
 
 @pytest.mark.parametrize("mode", [[], ["--in-process"]], ids=["children", "in-process"])
-def test_case_090_a_cancel_reaches_the_running_job(running, mode):
-    """From another process, with every thread of the worker taken."""
-    job = running(True, *mode)
+def test_cancel_request_reaches_running_job(start_running_job, mode):
+    """The request comes from another process while all of the worker's threads are busy."""
+    job = start_running_job(True, *mode)
     assert Job.objects.filter(pk=job.pk).cancel().requested == {job.pk}
     eventually(lambda: row(job)["status"] == Status.CANCELLED)
     values = row(job)
@@ -45,23 +47,23 @@ def test_case_090_a_cancel_reaches_the_running_job(running, mode):
     assert values["processing_token"] is None
 
 
-def test_case_090_a_job_that_does_not_heed_it_ends_by_itself(running):
-    job = running(False)
+def test_job_that_ignores_cancel_request_finishes_normally(start_running_job):
+    job = start_running_job(False)
     Job.objects.filter(pk=job.pk).cancel()
     eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
     assert row(job)["result"] == "finished all the same"
 
 
-def test_the_worker_goes_on_after_a_cancel(running):
-    job = running(True)
+def test_worker_continues_after_a_cancel(start_running_job):
+    job = start_running_job(True)
     Job.objects.filter(pk=job.pk).cancel()
     after = tasks.add.dispatch(1, 2).job
     eventually(lambda: row(after)["status"] == Status.SUCCEEDED)
     assert row(job)["status"] == Status.CANCELLED
 
 
-def test_a_worker_that_dies_before_its_jobs_own_cancel_is_stored(worker, announcement):
-    """The job runs again, cancels itself again, and is told to have done so once."""
+def test_worker_killed_before_storing_a_jobs_self_cancellation(worker, announcement):
+    """The job runs and cancels itself again, and its timeline has a single cancellation."""
     job = worker_tasks.withdraw.dispatch(announcement.path).job
     worker("--threads=1")
     killed = int(announcement.wait().removesuffix(" asked"))

@@ -1,4 +1,4 @@
-"""Real workers whose connections to the database are cut."""
+"""Real workers whose database connections are terminated by the server."""
 
 import contextlib
 import signal
@@ -12,45 +12,48 @@ from tests import tasks
 from tests.support.helpers import eventually
 from tests.support.job_rows import row
 
-SESSIONS = {
+LIST_SESSIONS_SQL = {
     "postgresql": "SELECT pid FROM pg_stat_activity WHERE datname = current_database() "
     "AND pid <> pg_backend_pid()",
     "mysql": "SELECT id FROM information_schema.processlist WHERE db = DATABASE() "
     "AND id <> CONNECTION_ID()",
 }
-CUT = {"postgresql": "SELECT pg_terminate_backend(%s)", "mysql": "KILL %s"}
+TERMINATE_SESSION_SQL = {
+    "postgresql": "SELECT pg_terminate_backend(%s)",
+    "mysql": "KILL %s",
+}
 
 
 @pytest.fixture(autouse=True)
-def on_a_server():
-    if connection.vendor not in CUT:
+def skip_on_sqlite():
+    if connection.vendor not in TERMINATE_SESSION_SQL:
         pytest.skip("a file has no connection to lose")
 
 
-def cut_all():
-    """End every session on the test database but this one; return how many."""
+def terminate_other_sessions():
+    """Terminate all other sessions on the test database, and return how many there were."""
     with connection.cursor() as cursor:
-        cursor.execute(SESSIONS[connection.vendor])
+        cursor.execute(LIST_SESSIONS_SQL[connection.vendor])
         sessions = cursor.fetchall()
         for session in sessions:
-            # It may have ended by itself.
+            # The session may have ended in the meantime.
             with contextlib.suppress(OperationalError):
-                cursor.execute(CUT[connection.vendor], session)
+                cursor.execute(TERMINATE_SESSION_SQL[connection.vendor], session)
     return len(sessions)
 
 
 @pytest.mark.parametrize("mode", ["--processes=2", "--in-process"])
-def test_096_095_one_run_and_no_restart_though_all_connections_are_cut(
+def test_terminated_connections_cause_no_rerun_or_restart(
     worker_process, announcement, mode
 ):
     first = tasks.announce_then_wait.dispatch(announcement.path).job
     process = worker_process(mode, "--threads=2")
     announcement.wait()
-    eventually(cut_all)
+    eventually(terminate_other_sessions)
     announcement.release()
     eventually(lambda: row(first)["status"] == Status.SUCCEEDED)
-    # Now it is idle, and is cut off again.
-    eventually(cut_all)
+    # Terminate the connections again, this time while the worker is idle.
+    eventually(terminate_other_sessions)
     second = tasks.record_effect.dispatch("second").job
     eventually(lambda: row(second)["status"] == Status.SUCCEEDED)
     process.send(signal.SIGTERM)

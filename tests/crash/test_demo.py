@@ -1,4 +1,4 @@
-"""README's first command, from the point where its virtual environment is made."""
+"""The demo, which is the README's first command, excluding the creation of its virtualenv."""
 
 import os
 import pty
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.skipif(
     reason="The demo brings its own database, which is always SQLite",
 )
 MANAGE = ROOT / "example_project" / "manage.py"
-FIGURES = {
+EXPECTED_COUNTS = {
     "dispatched": 362,
     "skipped": 240,
     "run": 125,
@@ -32,8 +32,11 @@ FIGURES = {
 
 
 @pytest.fixture
-def shop(tmp_path):
-    """The environment of a shop with a database of its own; nothing may outlive the test."""
+def shop_environment(tmp_path):
+    """Yield environment variables that give the example shop its own database.
+
+    On teardown, check that the demo left no processes behind.
+    """
     environment = {
         **os.environ,
         "PYTHONPATH": str(ROOT),
@@ -42,10 +45,10 @@ def shop(tmp_path):
     }
     environment.pop("DJANGO_SETTINGS_MODULE", None)
     yield environment
-    left = eventually_none(environment["SHOP_DATABASE"])
-    for pid in left:
+    remaining_pids = wait_for_processes_to_exit(environment["SHOP_DATABASE"])
+    for pid in remaining_pids:
         os.kill(pid, signal.SIGKILL)
-    assert not left, "The demo left processes behind"
+    assert not remaining_pids, "The demo left processes behind"
 
 
 def run(shop, *arguments):
@@ -61,29 +64,30 @@ def run(shop, *arguments):
     )
 
 
-def figures(output):
-    """The numbers of the table, by their names."""
+def parse_counts(output):
+    """Parse the demo's summary table into a dict of name to count."""
     return {
-        name: int(number)
-        for name, number in re.findall(r"^   ([a-z]+) +(\d+)  ", output, re.MULTILINE)
+        name: int(count)
+        for name, count in re.findall(r"^   ([a-z]+) +(\d+)  ", output, re.MULTILINE)
     }
 
 
-def test_the_demo_counts_what_it_must(shop):
-    done = run(shop, MANAGE, "demo")
-    assert done.returncode == 0, done.stdout
-    assert figures(done.stdout) == FIGURES
-    assert "SIGKILL" in done.stdout
-    assert "Drained: 121 succeeded, 2 to be retried." in done.stdout
-    assert "\x1b" not in done.stdout
-    folder = str(Path(shop["SHOP_DATABASE"]).parent)  # is pytest's to name
-    for line in done.stdout.splitlines():
+def test_demo_prints_expected_counts(shop_environment):
+    result = run(shop_environment, MANAGE, "demo")
+    assert result.returncode == 0, result.stdout
+    assert parse_counts(result.stdout) == EXPECTED_COUNTS
+    assert "SIGKILL" in result.stdout
+    assert "Drained: 121 succeeded, 2 to be retried." in result.stdout
+    assert "\x1b" not in result.stdout
+    # pytest chooses this path, so it may be long.
+    folder = str(Path(shop_environment["SHOP_DATABASE"]).parent)
+    for line in result.stdout.splitlines():
         assert len(line) <= 80 or folder in line or sys.executable in line, line
-    last_words_open_the_admin(shop, done.stdout)
-    wrong_numbers_are_told_and_end_it_with_1(shop)
+    assert_printed_admin_login_works(shop_environment, result.stdout)
+    assert_wrong_counts_exit_with_error(shop_environment)
 
 
-def last_words_open_the_admin(shop, output):
+def assert_printed_admin_login_works(shop, output):
     command = re.search(r"\$ (.+) runserver$", output, re.MULTILINE)
     password = re.search(r"as admin, password (\S+)$", output, re.MULTILINE)
     assert command and password, output
@@ -94,8 +98,8 @@ assert client.login(username="admin", password={password[1]!r})
 for page in ("", "leasequeue/job/", "shop/order/", "shop/stocktake/"):
     assert client.get(f"/admin/{{page}}").status_code == 200, page
 """
-    # The runserver command, with another one's name.
-    done = subprocess.run(
+    # Run the printed runserver command with `shell` in place of `runserver`.
+    result = subprocess.run(
         [*command[1].split(), "shell", "--command", script],
         env=shop,
         cwd=ROOT,
@@ -103,12 +107,12 @@ for page in ("", "leasequeue/job/", "shop/order/", "shop/stocktake/"):
         text=True,
         timeout=DEADLINE,
     )
-    assert done.returncode == 0, done.stderr
+    assert result.returncode == 0, result.stderr
 
 
-def wrong_numbers_are_told_and_end_it_with_1(shop):
-    """Counts the shop that is there once more, against figures that are not so."""
-    lie = """
+def assert_wrong_counts_exit_with_error(shop):
+    """Recount the existing shop against wrong expectations, and check that the demo reports it."""
+    script = """
 import sys
 sys.path.insert(0, "example_project")
 import django
@@ -123,21 +127,21 @@ try:
 except CommandError as error:
     sys.exit(str(error))
 """
-    done = run(shop | {"DJANGO_SETTINGS_MODULE": "config.settings"}, "-c", lie)
-    assert done.returncode == 1, done.stdout
-    assert "skipped is 240, not 241" in done.stdout
-    assert "there are 60 orders, not 61" in done.stdout
+    result = run(shop | {"DJANGO_SETTINGS_MODULE": "config.settings"}, "-c", script)
+    assert result.returncode == 1, result.stdout
+    assert "skipped is 240, not 241" in result.stdout
+    assert "there are 60 orders, not 61" in result.stdout
 
 
 @pytest.mark.slow
-def test_a_stopped_demo_takes_its_worker_along(shop):
-    """In a terminal, which sees colours until then."""
-    shop["TERM"] = "xterm-256color"
+def test_interrupted_demo_stops_its_worker(shop_environment):
+    """The demo runs in a pseudo-terminal, so its output is also checked for colours."""
+    shop_environment["TERM"] = "xterm-256color"
     main, terminal = pty.openpty()
     termios.tcsetwinsize(terminal, (24, 80))
     demo = subprocess.Popen(
         [sys.executable, MANAGE, "demo"],
-        env=shop,
+        env=shop_environment,
         stdin=terminal,
         stdout=terminal,
         stderr=terminal,
@@ -146,9 +150,9 @@ def test_a_stopped_demo_takes_its_worker_along(shop):
     os.close(terminal)
     output, stopped = b"", False
     try:
-        while data := read(main):
+        while data := read_terminal(main):
             output += data
-            # Its worker is there by then, and waits at the blocked shelf.
+            # At this point the demo's worker is running and is waiting at the blocked shelf.
             if b"SIGKILL" in output and not stopped:
                 demo.send_signal(signal.SIGINT)
                 stopped = True
@@ -161,48 +165,52 @@ def test_a_stopped_demo_takes_its_worker_along(shop):
     assert b"Traceback" not in output
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_signals_that_end_the_demo(shop, number):
+@pytest.mark.parametrize(
+    "signal_number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP]
+)
+def test_signal_ends_demo_with_matching_exit_code(shop_environment, signal_number):
     script = f"""
 import signal, sys
 sys.path.insert(0, "example_project")
 from shop.demo.processes import ended_by_signals
 with ended_by_signals():
-    signal.raise_signal({int(number)})
+    signal.raise_signal({int(signal_number)})
 """
-    done = run(shop | {"DJANGO_SETTINGS_MODULE": "config.settings"}, "-c", script)
-    assert done.returncode == 128 + number, done.stdout
+    result = run(
+        shop_environment | {"DJANGO_SETTINGS_MODULE": "config.settings"}, "-c", script
+    )
+    assert result.returncode == 128 + signal_number, result.stdout
 
 
-def read(descriptor):
+def read_terminal(descriptor):
     try:
         return os.read(descriptor, 65536)
     except OSError:
-        return b""  # how Linux says that no process has the terminal open any more
+        return b""  # Linux raises EIO once no process has the terminal open.
 
 
-def eventually_none(database):
-    """Return the processes that use the shop and don't end, if any."""
+def wait_for_processes_to_exit(database):
+    """Wait for all processes that use the shop's database to exit; return the pids that remain."""
 
-    def gone():
-        left = users(database)
-        assert not left
+    def all_exited():
+        remaining_pids = get_pids_using_database(database)
+        assert not remaining_pids
         return True
 
     try:
-        eventually(gone)
+        eventually(all_exited)
     except AssertionError:
-        return users(database)
+        return get_pids_using_database(database)
     return []
 
 
-def users(database):
+def get_pids_using_database(database):
     needle = f"SHOP_DATABASE={database}\0".encode()
-    found = []
+    pids = []
     for environment in Path("/proc").glob("[0-9]*/environ"):
         try:
             if needle in environment.read_bytes():
-                found.append(int(environment.parent.name))
+                pids.append(int(environment.parent.name))
         except OSError:
-            continue  # it has ended, or is another user's
-    return found
+            continue  # The process has exited, or belongs to another user.
+    return pids

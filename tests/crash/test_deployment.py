@@ -1,4 +1,4 @@
-"""The commands in docs/deployment.md are run: the worker, and the probe beside it."""
+"""Run the worker command and the health probe that docs/deployment.md shows."""
 
 import re
 import signal
@@ -21,32 +21,34 @@ pytestmark = [
 PAGE = (ROOT / "docs/deployment.md").read_text()
 
 
-def words(text):
-    """A command of manage.py, its name first."""
-    python, manage, *rest = text
+def get_manage_py_arguments(command):
+    """Return the words of a `python manage.py ...` command line that follow `manage.py`."""
+    python, manage, *rest = command
     assert (python, manage) == ("python", "manage.py")
     return rest
 
 
-def test_the_worker_of_the_procfile_and_the_probe(worker_process):
+def test_procfile_worker_and_health_probe(worker_process):
     [procfile] = documents.blocks("text", PAGE)
     line = re.search(r"^worker: (.+)$", procfile, re.M)[1]
-    # As in the JSON of YAML's lists.
-    texts = {tuple(re.findall(r'"([^"]+)"', found)) for found in probes()}
-    [probe] = texts
-    _, *probe = words(probe)
+    # The probe commands are YAML lists written in JSON syntax.
+    probe_commands = {
+        tuple(re.findall(r'"([^"]+)"', match)) for match in find_probe_commands()
+    }
+    [probe] = probe_commands
+    _, *probe = get_manage_py_arguments(probe)
 
-    name, *options = words(line.split())
+    name, *options = get_manage_py_arguments(line.split())
     worker = worker_process(*options, command=name)
     job = add.dispatch(1, 2).job
     eventually(lambda: Job.objects.get(pk=job.pk).status == "succeeded")
-    asked = worker_process(*probe, command="checkjobs")
-    assert asked.wait() == 0, asked.output
+    probe_process = worker_process(*probe, command="checkjobs")
+    assert probe_process.wait() == 0, probe_process.output
     worker.send(signal.SIGTERM)
     assert worker.wait() == 0
-    asked = worker_process(*probe, command="checkjobs")
-    assert asked.wait() == 1, asked.output
+    probe_process = worker_process(*probe, command="checkjobs")
+    assert probe_process.wait() == 1, probe_process.output
 
 
-def probes():
+def find_probe_commands():
     return re.findall(r'("python", "manage.py", "checkjobs".*?)\]', PAGE, re.S)

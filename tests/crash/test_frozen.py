@@ -1,4 +1,4 @@
-"""Real workers that sleep past their leases, and whose clocks are wrong."""
+"""Real workers that are frozen (SIGSTOP) until their leases expire, or whose clocks are wrong."""
 
 import os
 import signal
@@ -14,24 +14,24 @@ from tests.support.processes import freeze, thaw
 from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, end_leases, with_worker_tasks
 
-# Renewed at every third of it.
-SHORT = {**SETTINGS, "LEASE": 6, "SAFETY_BUFFER": 1}
+# A lease is renewed after a third of its duration, here every two seconds.
+SHORT_LEASE_SETTINGS = {**SETTINGS, "LEASE": 6, "SAFETY_BUFFER": 1}
 
 
 @pytest.fixture(autouse=True)
-def known():
+def register_tasks():
     with with_worker_tasks():
         yield
 
 
-def test_048_050_a_sleeper_changes_nothing_and_takes_new_work(
+def test_resumed_worker_discards_stale_outcome_and_takes_new_jobs(
     worker_process, announcement
 ):
-    """Stopped in mid-job past its lease; another has run the job by the time it goes on."""
+    """The worker is frozen during a job, and another worker finishes that job before it resumes."""
     job = tasks.announce_then_wait.dispatch(announcement.path).job
-    sleeper = worker_process(settings=SETTINGS)
+    frozen_worker = worker_process(settings=SETTINGS)
     announcement.wait()
-    freeze(*sleeper.family())
+    freeze(*frozen_worker.family())
     end_leases(Job.objects.all())
     other = worker_process("--drain", settings=SETTINGS)
     announcement.wait()
@@ -39,49 +39,58 @@ def test_048_050_a_sleeper_changes_nothing_and_takes_new_work(
     assert other.wait() == 0
     before = row(job)
     assert (before["status"], before["recoveries"]) == (Status.SUCCEEDED, 1)
-    thaw(*sleeper.family())
+    thaw(*frozen_worker.family())
     announcement.release()
-    sleeper.wait_for("its outcome is discarded")
+    frozen_worker.wait_for("its outcome is discarded")
     assert row(job) == before
-    # Both workers are named, and what follows.
-    [line] = [text for text in sleeper.output.splitlines() if "is discarded" in text]
+    # The log line that reports the discarded outcome names both workers.
+    [line] = [
+        text for text in frozen_worker.output.splitlines() if "is discarded" in text
+    ]
     assert before["worker"] in line
     assert before["worker_ids"].split()[0] in line
     later = tasks.record_effect.dispatch("later").job
     eventually(lambda: row(later)["status"] == Status.SUCCEEDED)
-    sleeper.send(signal.SIGTERM)
-    assert sleeper.wait() == 0
+    frozen_worker.send(signal.SIGTERM)
+    assert frozen_worker.wait() == 0
 
 
 @pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
-def test_048_a_sleeper_is_told_at_its_next_beat(worker_process, announcement, mode):
-    """While the other still runs the job, and long before its own clock would say so."""
+def test_resumed_worker_detects_lost_lease_at_next_renewal(
+    worker_process, announcement, mode
+):
+    """The loss is detected while the other worker still runs the job, long before the
+    lease would expire by the resumed worker's own clock.
+    """
     other = worker_process("--queues=other", settings={**SETTINGS, "LEASE": 600})
     other.wait_for("is ready as worker")
     job = worker_tasks.wait_until_lost.dispatch(announcement.path).job
-    sleeper = worker_process(mode, settings={**SHORT, "LEASE": 30})
+    frozen_worker = worker_process(mode, settings={**SHORT_LEASE_SETTINGS, "LEASE": 30})
     first = announcement.wait().split()[0]
-    freeze(*sleeper.family())
-    # So that the other, which need not start first, takes it at once.
+    freeze(*frozen_worker.family())
+    # Move the job to the queue of the other worker, which is already running and so
+    # claims it immediately.
     Job.objects.filter(pk=job.pk).update(queue="other")
     end_leases(Job.objects.all())
     assert announcement.wait().split()[0] != first
-    thaw(*sleeper.family())
+    thaw(*frozen_worker.family())
     assert announcement.wait() == "lost"
-    sleeper.wait_for("was lost: the job is now held by")
-    sleeper.wait_for("its outcome is discarded")
-    [line] = [text for text in sleeper.output.splitlines() if "is discarded" in text]
+    frozen_worker.wait_for("was lost: the job is now held by")
+    frozen_worker.wait_for("its outcome is discarded")
+    [line] = [
+        text for text in frozen_worker.output.splitlines() if "is discarded" in text
+    ]
     names = row(job)["worker_ids"].split()
     assert len(names) == 2
     assert all(name in line for name in names)
     assert row(job)["claims"] == 2
     Job.objects.filter(pk=job.pk).delete()
-    for process in (sleeper, other):
+    for process in (frozen_worker, other):
         process.kill()
 
 
-def test_a_child_that_sleeps_alone_loses_nothing(worker_process, announcement):
-    """Its supervisor renews for it until it is seen to be stopped; here it comes back first."""
+def test_briefly_stopped_child_keeps_its_job(worker_process, announcement):
+    """The child resumes before the supervisor notices the stop and ceases to renew its leases."""
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     process = worker_process(settings=SETTINGS)
     child = int(announcement.wait())
@@ -94,11 +103,14 @@ def test_a_child_that_sleeps_alone_loses_nothing(worker_process, announcement):
     assert process.wait() == 0
 
 
-def test_nothing_is_renewed_for_a_child_that_is_stopped(worker_process, announcement):
-    """Another worker runs its job when the lease ends, though its supervisor is well."""
+def test_leases_of_stopped_child_are_not_renewed(worker_process, announcement):
+    """Another worker runs the job when its lease expires, although the supervisor is healthy."""
     job = tasks.announce_then_wait.dispatch(announcement.path).job
-    # One thread, or it might take the job again itself should its lease end before the stop.
-    process = worker_process("--processes=1", "--threads=1", settings=SHORT)
+    # Use one thread. With more, the child could claim the job again itself if the lease
+    # expired before the child is stopped.
+    process = worker_process(
+        "--processes=1", "--threads=1", settings=SHORT_LEASE_SETTINGS
+    )
     child = int(announcement.wait())
     freeze(child)
     process.wait_for("was stopped by a signal")
@@ -120,20 +132,20 @@ def test_nothing_is_renewed_for_a_child_that_is_stopped(worker_process, announce
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", ["3600", "back and forth"])
-def test_047_a_clock_that_is_wrong_changes_nothing(worker_process, announcement, step):
-    """No live lease is taken for over and no orphan is overlooked: see apps.step_clock."""
+def test_wrong_worker_clock_does_not_affect_leases(worker_process, announcement, step):
+    """No valid lease is treated as expired, and no expired one is missed. See apps.skew_clock."""
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     healthy = worker_process(settings=SETTINGS)
     announcement.wait()
-    wrong = {"LEASEQUEUE_TEST_CLOCK": step}
+    wrong_clock_env = {"LEASEQUEUE_TEST_CLOCK": step}
     other = tasks.record_effect.dispatch("other").job
-    assert worker_process("--drain", settings=SETTINGS, env=wrong).wait() == 0
+    assert worker_process("--drain", settings=SETTINGS, env=wrong_clock_env).wait() == 0
     assert (row(job)["status"], row(job)["claims"]) == (Status.RUNNING, 1)
     assert row(other)["status"] == Status.SUCCEEDED
     freeze(*healthy.family())
     end_leases(Job.objects.all())
-    Worker.objects.all().delete()  # case 045: nothing is looked up through it
-    late = worker_process("--drain", settings=SETTINGS, env=wrong)
+    Worker.objects.all().delete()  # Recovery must not depend on the Worker table.
+    late = worker_process("--drain", settings=SETTINGS, env=wrong_clock_env)
     announcement.wait()
     announcement.release()
     assert late.wait() == 0

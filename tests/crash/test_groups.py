@@ -1,4 +1,4 @@
-"""Real workers, and jobs that wait for the last job of a group, or follow other jobs."""
+"""Real workers running jobs that wait for a group or for other jobs (followers)."""
 
 import os
 import signal
@@ -16,31 +16,31 @@ from tests.support.workers import with_worker_tasks
 
 
 @pytest.fixture(autouse=True)
-def known():
+def register_tasks():
     with with_worker_tasks():
         yield
 
 
-def after(group):
+def dispatch_after_group(group):
     return tasks.add.using(after_group=group).dispatch(1, 2).job
 
 
 def assert_ran_once(job):
     values = row(job)
-    # It may have been claimed ahead and given back, if that process was kept from going on.
+    # Don't check `claims`: a delayed process may have claimed the job in advance and released it.
     ran = values["attempts"], values["recoveries"]
     assert (values["status"], *ran) == (Status.SUCCEEDED, 1, 0)
 
 
 @pytest.mark.slow
-def test_what_two_children_end_at_once(worker):
-    """Groups of short jobs, whose last ones end in whichever child: each is followed once."""
+def test_group_finished_by_two_children_starts_follower_once(worker):
+    """The last job of each group of short jobs may finish in either child process."""
     jobs = []
     for number in range(20):
         group = f"g{number}"
         for _ in range(4):
             tasks.add.using(group=group).dispatch(1, 2)
-        jobs.append(after(group))
+        jobs.append(dispatch_after_group(group))
     process = worker("--processes=2", "--threads=2", "--drain")
     assert process.wait() == 0
     assert not Job.objects.exclude(status=Status.SUCCEEDED).exists()
@@ -49,10 +49,12 @@ def test_what_two_children_end_at_once(worker):
 
 
 @pytest.mark.slow
-def test_a_last_job_that_kills_its_worker(worker, announcement):
-    """Once it is stopped as the poison it is, its group is done."""
+def test_group_finishes_when_its_last_job_keeps_killing_its_worker(
+    worker, announcement
+):
+    """The group counts as finished once the crashing job has been marked as failed."""
     tasks.announce_then_wait.using(group="g").dispatch(announcement.path)
-    job = after("g")
+    job = dispatch_after_group("g")
     process = worker("--processes=1", "--threads=1")
     for _ in range(4):
         pid = int(announcement.wait())
@@ -63,21 +65,21 @@ def test_a_last_job_that_kills_its_worker(worker, announcement):
     assert process.is_running
 
 
-def test_a_process_that_dies_between_its_last_settle_and_its_look(worker):
-    """The next one that starts looks for what it left."""
+def test_follower_starts_if_worker_dies_before_checking_followers(worker):
+    """The next worker to start checks the followers that the dead worker left blocked."""
     tasks.add.using(group="g").dispatch(1, 2)
-    job = after("g")
-    Job.objects.settle([(held, Succeeded()) for held in claim()])
+    job = dispatch_after_group("g")
+    Job.objects.settle([(claimed_job, Succeeded()) for claimed_job in claim()])
     assert row(job)["blocked"]
     worker("--in-process")
     assert Job.objects.get(pk=job.pk).wait(DEADLINE) == 3
     assert_ran_once(job)
 
 
-def test_a_worker_that_is_told_to_stop_while_it_runs_the_last_job(worker, announcement):
-    """It takes no job any more, but leaves the next worker one that may start."""
+def test_stopping_worker_unblocks_follower_of_its_last_job(worker, announcement):
+    """The stopping worker claims no more jobs, but leaves the follower ready for the next one."""
     tasks.announce_then_wait.using(group="g").dispatch(announcement.path)
-    job = after("g")
+    job = dispatch_after_group("g")
     process = worker("--processes=1", "--shutdown-timeout=600")
     announcement.wait()
     process.send(signal.SIGTERM)
@@ -87,22 +89,22 @@ def test_a_worker_that_is_told_to_stop_while_it_runs_the_last_job(worker, announ
     assert (row(job)["status"], row(job)["blocked"]) == (Status.PENDING, 0)
 
 
-def test_an_idle_worker_runs_it_soon_after_a_cancel_by_hand(worker):
+def test_idle_worker_runs_follower_soon_after_group_is_cancelled(worker):
     later = tasks.add.using(group="g", delay=3600).dispatch(1, 2).job
-    job = after("g")
+    job = dispatch_after_group("g")
     worker("--in-process").wait_for("is running jobs in this process")
     Job.objects.filter(pk=later.pk).cancel()
     assert Job.objects.get(pk=job.pk).wait(DEADLINE) == 3
 
 
 @pytest.mark.slow
-def test_two_children_drain_chains_that_a_dead_worker_has_begun(worker):
-    """That one has stored the first outcomes, and never looked for their followers."""
+def test_two_children_drain_chains_begun_by_a_dead_worker(worker):
+    """The dead worker stored the first outcomes, but never checked their followers."""
     spec = tasks.add.spec(1, 2)
     chains = [
         Job.objects.dispatch_many(chain(spec, [spec] * 3, spec, spec)) for _ in range(5)
     ]
-    Job.objects.settle([(held, Succeeded()) for held in claim()])
+    Job.objects.settle([(claimed_job, Succeeded()) for claimed_job in claim()])
     assert worker("--processes=2", "--threads=2", "--drain").wait() == 0
     for *before, (last, _) in chains:
         assert_ran_once(last)

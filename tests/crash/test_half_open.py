@@ -1,4 +1,4 @@
-"""Real workers whose line to the database is spoiled on the way, by a proxy."""
+"""Real workers whose database connections are silently dropped, refused or cut by a proxy."""
 
 import signal
 
@@ -15,14 +15,15 @@ from tests.support.job_rows import row
 from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, statuses, with_worker_tasks
 
-SHORT = {"LEASE": 12, "SAFETY_BUFFER": 1}
-# A statement may take 2 s, a sixth of the shortest lease (see worker.bounded), but no job is
-# lost because a machine is busy.
-LONG = {**SETTINGS, "QUEUES": {"short": SHORT}}
+SHORT_LEASE = {"LEASE": 12, "SAFETY_BUFFER": 1}
+# The "short" queue reduces the worker's statement timeout to 2 seconds (a sixth of the
+# shortest lease). The jobs keep a long lease, so that a busy machine doesn't cause them
+# to be lost.
+SHORT_STATEMENT_TIMEOUT_SETTINGS = {**SETTINGS, "QUEUES": {"short": SHORT_LEASE}}
 
 
 @pytest.fixture(autouse=True)
-def known():
+def register_tasks():
     if connection.vendor == "sqlite":
         pytest.skip("a file has no line to spoil")
     with with_worker_tasks():
@@ -30,28 +31,28 @@ def known():
 
 
 @pytest.fixture
-def through_a_proxy(worker_process):
+def start_proxied_worker(worker_process):
     with proxied() as (proxy, environment):
 
-        def start(*arguments, settings=LONG):
+        def start(*arguments, settings=SHORT_STATEMENT_TIMEOUT_SETTINGS):
             return worker_process(*arguments, settings=settings, env=environment), proxy
 
         yield start
 
 
-def end(process):
+def stop_worker(process):
     process.send(signal.SIGTERM)
     assert process.wait() == 0
     assert "Traceback" not in process.output
 
 
 @pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
-def test_an_outcome_is_stored_though_every_open_connection_is_dead(
-    through_a_proxy, announcement, mode
+def test_outcome_is_stored_although_all_open_connections_are_dead(
+    start_proxied_worker, announcement, mode
 ):
-    """Neither side is told that they are; only the worker's own clock says so."""
+    """Neither end is notified that the connections are dead. Only the worker's timeout shows it."""
     job = tasks.announce_then_wait.dispatch(announcement.path).job
-    process, proxy = through_a_proxy(mode)
+    process, proxy = start_proxied_worker(mode)
     announcement.wait()
     proxy.swallow()
     proxy.forward()
@@ -61,44 +62,48 @@ def test_an_outcome_is_stored_though_every_open_connection_is_dead(
     assert (values["claims"], values["attempts"], values["recoveries"]) == (1, 1, 0)
     later = tasks.record_effect.dispatch("later").job
     eventually(lambda: row(later)["status"] == Status.SUCCEEDED)
-    end(process)
+    stop_worker(process)
 
 
-def test_a_run_is_told_that_its_lease_can_not_be_known(through_a_proxy, announcement):
-    """Nothing comes through any more: before the lease ends the run is aborted."""
+def test_run_is_aborted_when_lease_cannot_be_renewed(
+    start_proxied_worker, announcement
+):
+    """When the proxy drops all traffic, the run is aborted before its lease expires."""
     job = worker_tasks.wait_until_lost.dispatch(announcement.path).job
-    process, proxy = through_a_proxy(settings={**SETTINGS, **SHORT})
+    process, proxy = start_proxied_worker(settings={**SETTINGS, **SHORT_LEASE})
     announcement.wait()
     proxy.swallow()
     assert announcement.wait() == "lost"
     assert process.is_running
     assert row(job)["status"] == Status.RUNNING
     proxy.forward()
-    # No other worker has it: it is this one that runs it again, from its old connection's end.
+    # There is no other worker, so this one must abandon its dead connection and run the job again.
     values = eventually(lambda: (v := row(job))["claims"] > 1 and v)
     assert values["recoveries"] == values["claims"] - 1
     Job.objects.filter(pk=job.pk).delete()
-    end(process)
+    stop_worker(process)
 
 
 @pytest.mark.slow
-def test_a_worker_starts_on_a_dead_line_and_works_once_it_is_not(worker_process):
-    """What it asks the database before it starts is not waited for without end, either."""
+def test_worker_starts_while_database_is_unresponsive_and_recovers(worker_process):
+    """The queries that the worker makes during startup also have a timeout."""
     with proxied() as (proxy, environment):
         proxy.swallow()
-        process = worker_process(settings=LONG, env=environment)
+        process = worker_process(
+            settings=SHORT_STATEMENT_TIMEOUT_SETTINGS, env=environment
+        )
         process.wait_for("Starting the worker")
         assert "Waiting for the database" in process.output
         proxy.forward()
         job = tasks.record_effect.dispatch("later").job
         eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
-        end(process)
+        stop_worker(process)
 
 
-def test_a_run_that_an_outage_ends_is_run_again_uncounted(
-    through_a_proxy, announcement
+def test_run_interrupted_by_outage_is_repeated_without_using_an_attempt(
+    start_proxied_worker, announcement
 ):
-    """Whichever way its task meets the error."""
+    """This holds however the task encounters or wraps the database error."""
     path = announcement.path
     jobs = [
         worker_tasks.write_plainly.spec(path),
@@ -109,7 +114,7 @@ def test_a_run_that_an_outage_ends_is_run_again_uncounted(
         worker_tasks.write_in_a_step.spec(path),
     ]
     Job.objects.dispatch_many(jobs)
-    process, proxy = through_a_proxy(f"--threads={len(jobs)}")
+    process, proxy = start_proxied_worker(f"--threads={len(jobs)}")
 
     def runs():
         return sorted(announcement.wait().split()[-1] for _ in jobs)
@@ -122,23 +127,24 @@ def test_a_run_that_an_outage_ends_is_run_again_uncounted(
     assert runs() == names
     announcement.release(len(jobs))
     eventually(lambda: statuses()[Status.SUCCEEDED] == len(jobs))
-    # Claimed more than once again if the claim came before the child knew that it could run.
+    # A job may be claimed more than twice, if a claim happens before the child knows
+    # that the database is reachable again.
     assert set(Job.objects.values_list("attempts", "recoveries")) == {(1, 0)}
     assert min(Job.objects.values_list("claims", flat=True)) > 1
     assert sorted(Effect.objects.values_list("name", flat=True)) == names
-    end(process)
+    stop_worker(process)
 
 
-@pytest.mark.parametrize("trouble", ["refuse", "cut"])
-def test_097_098_an_outage_ends_no_worker_and_no_run(
-    through_a_proxy, announcement, trouble
+@pytest.mark.parametrize("failure_mode", ["refuse", "cut"])
+def test_worker_and_running_job_survive_an_outage(
+    start_proxied_worker, announcement, failure_mode
 ):
-    """Few lines, no exit; the run goes on, and work does when the database is back."""
+    """The worker logs only a few lines, doesn't exit, and resumes when the database is back."""
     job = tasks.announce_then_wait.dispatch(announcement.path).job
-    process, proxy = through_a_proxy("--processes=2")
+    process, proxy = start_proxied_worker("--processes=2")
     announcement.wait()
-    getattr(proxy, trouble)()
-    if trouble == "refuse":
+    getattr(proxy, failure_mode)()
+    if failure_mode == "refuse":
         process.wait_for("Cannot claim jobs, retrying")
     announcement.release()
     proxy.forward()
@@ -146,4 +152,4 @@ def test_097_098_an_outage_ends_no_worker_and_no_run(
     assert (row(job)["claims"], row(job)["recoveries"]) == (1, 0)
     assert "was lost" not in process.output
     process.assert_few_troubles()
-    end(process)
+    stop_worker(process)

@@ -1,4 +1,4 @@
-"""Callbacks in real workers: of jobs that kill them, at a stop, in a drain."""
+"""Task callbacks in real workers: after a crash, during a shutdown, and during a drain."""
 
 import signal
 from pathlib import Path
@@ -14,18 +14,20 @@ from tests.support.tasks.callback_tasks import SETTINGS
 
 
 @pytest.fixture(autouse=True)
-def known(settings):
+def register_tasks(settings):
     settings.LEASEQUEUE = SETTINGS
 
 
 @pytest.fixture
 def worker(worker_process):
-    """Start a real worker that knows the tasks of callback_tasks, and kills no slow child."""
-    patient = {"LEASEQUEUE_TEST_GRACE": f"{DEADLINE}"}
-    return lambda *arguments: worker_process(*arguments, settings=SETTINGS, env=patient)
+    """Return a function that starts a worker with callback_tasks and a long grace period."""
+    long_grace_env = {"LEASEQUEUE_TEST_GRACE": f"{DEADLINE}"}
+    return lambda *arguments: worker_process(
+        *arguments, settings=SETTINGS, env=long_grace_env
+    )
 
 
-def test_a_stop_waits_for_callbacks(worker, announcement):
+def test_shutdown_waits_for_callbacks(worker, announcement):
     job = callback_tasks.succeed.dispatch(announcement.path).job
     process = worker()
     assert announcement.wait() == "called"
@@ -38,7 +40,7 @@ def test_a_stop_waits_for_callbacks(worker, announcement):
     assert announcement.wait() == "over"
 
 
-def test_a_stop_waits_no_longer_than_its_timeout(worker, announcement):
+def test_shutdown_waits_for_callbacks_only_until_its_timeout(worker, announcement):
     callback_tasks.succeed.dispatch(announcement.path)
     process = worker("--shutdown-timeout=0")
     assert announcement.wait() == "called"
@@ -48,11 +50,13 @@ def test_a_stop_waits_no_longer_than_its_timeout(worker, announcement):
     assert "callbacks did not finish in time (job" in process.output
 
 
-@pytest.mark.parametrize("where", ["--in-process", "--processes=1"])
-def test_a_stop_ends_a_coroutine_that_is_no_job(worker, announcement, where):
-    """Python waits at its exit for the thread in which an `async def` callback hangs."""
+@pytest.mark.parametrize("mode", ["--in-process", "--processes=1"])
+def test_shutdown_ends_hanging_async_callback(worker, announcement, mode):
+    """At exit, Python would otherwise wait for the thread in which the `async def`
+    callback hangs.
+    """
     callback_tasks.succeed_for_ever.dispatch(announcement.path)
-    process = worker("--shutdown-timeout=0", where)
+    process = worker("--shutdown-timeout=0", mode)
     pid = int(announcement.wait())
     process.send(signal.SIGTERM)
     assert process.wait() == 0
@@ -61,10 +65,10 @@ def test_a_stop_ends_a_coroutine_that_is_no_job(worker, announcement, where):
     assert not Path(f"/proc/{pid}").exists()
 
 
-def test_062_a_drain_runs_what_a_callback_dispatches_and_calls_on_failure(
+def test_drain_runs_job_dispatched_by_callback_and_calls_on_failure(
     worker, announcement
 ):
-    """Of the job that killed its process, once, in the process that fails it."""
+    """The dispatched job kills its process. The process that fails it calls on_failure once."""
     callback_tasks.succeed_for_another.dispatch(announcement.path)
     assert worker("--drain").wait() == 1
     assert announcement.wait() == "succeeded "

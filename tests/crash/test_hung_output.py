@@ -20,10 +20,10 @@ HUNG_LOG = {"DJANGO_SETTINGS_MODULE": "tests.support.settings.hung_log"}
 IN_PROCESS = pytest.param("--in-process", marks=pytest.mark.slow)
 
 
-@pytest.mark.parametrize("where", ["--processes=1", IN_PROCESS])
-def test_hung_handler_stops_neither_jobs_nor_the_exit(worker_process, where):
+@pytest.mark.parametrize("mode", ["--processes=1", IN_PROCESS])
+def test_hung_log_handler_blocks_neither_jobs_nor_exit(worker_process, mode):
     tasks.fail.dispatch("first")
-    process = worker_process(where, env=HUNG_LOG)
+    process = worker_process(mode, env=HUNG_LOG)
     process.wait_for("A log handler has not returned")
     process.wait_for("settings/hung_log.py")
     tasks.fail.dispatch("second")
@@ -38,7 +38,7 @@ def test_hung_handler_stops_neither_jobs_nor_the_exit(worker_process, where):
 
 @pytest.mark.slow
 def test_supervisor_with_a_hung_handler_reports_a_stall(worker_process, tmp_path):
-    """The death of the first child is an ERROR, at which the supervisor's handler hangs."""
+    """The first child's death is logged as an ERROR, which makes the supervisor's handler hang."""
     process = worker_process(
         settings={
             "TASK_MODULES": ["tests.support.tasks.stall_tasks"],
@@ -59,8 +59,8 @@ def test_supervisor_with_a_hung_handler_reports_a_stall(worker_process, tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("where", ["--processes=1", "--in-process"])
-def test_full_pipe_stops_neither_jobs_nor_the_exit(where):
+@pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
+def test_full_pipe_blocks_neither_jobs_nor_exit(mode):
     unread, pipe = os.pipe()
     os.set_blocking(pipe, False)
     with contextlib.suppress(BlockingIOError):
@@ -68,8 +68,9 @@ def test_full_pipe_stops_neither_jobs_nor_the_exit(where):
             os.write(pipe, b".")
     os.set_blocking(pipe, True)
     Job.objects.dispatch_many([tasks.add.spec(n, n) for n in range(20)])
-    # The checks run before the worker starts, and would wait to print a warning.
-    arguments = "runjobs", where, "--shutdown-timeout=1", "--skip-checks"
+    # Skip the system checks. They run before the worker starts and would block on
+    # printing a warning.
+    arguments = "runjobs", mode, "--shutdown-timeout=1", "--skip-checks"
     process = subprocess.Popen(
         [sys.executable, "-m", "django", *arguments],
         stdout=pipe,

@@ -1,4 +1,4 @@
-"""Real workers on a server that has no connection left for them."""
+"""Real workers on a database server that has reached its connection limit."""
 
 import contextlib
 import signal
@@ -15,13 +15,13 @@ from tests.support.workers import SETTINGS, statuses, with_worker_tasks
 
 
 @pytest.fixture(autouse=True)
-def known():
+def register_tasks():
     with with_worker_tasks():
         yield
 
 
-# All other connections, but for the server's own.
-OTHERS = {
+# Counts the connections other than this one, excluding the server's internal connections.
+COUNT_OTHER_CONNECTIONS_SQL = {
     "postgresql": "SELECT COUNT(*) FROM pg_stat_activity "
     "WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()",
     "mysql": "SELECT COUNT(*) FROM information_schema.processlist "
@@ -29,18 +29,18 @@ OTHERS = {
 }
 
 
-def is_alone():
+def is_only_connection():
     with connection.cursor() as cursor:
-        cursor.execute(OTHERS[connection.vendor])
+        cursor.execute(COUNT_OTHER_CONNECTIONS_SQL[connection.vendor])
         return cursor.fetchone()[0] == 0
 
 
 @contextlib.contextmanager
-def all_connections():
-    """Hold every connection that the server has left."""
+def exhaust_connections():
+    """Open and hold all of the server's remaining connections."""
     held = []
-    # The server need not have noticed yet who has gone.
-    eventually(is_alone)
+    # The server may not have noticed yet that the earlier connections were closed.
+    eventually(is_only_connection)
     try:
         with contextlib.suppress(OperationalError):
             while True:
@@ -48,30 +48,32 @@ def all_connections():
                 held[-1].ensure_connection()
         yield
     finally:
-        for one in held:
-            one.close()
+        for held_connection in held:
+            held_connection.close()
 
 
-def test_no_connection_left_ends_no_worker_and_no_run(
-    worker_process, own_server, announcement
+def test_worker_and_running_job_survive_connection_limit(
+    worker_process, disposable_server, announcement
 ):
-    """It takes no work then, keeps the outcome, and goes on when there are connections."""
+    """The worker claims nothing, keeps the outcome, and continues once it can connect again."""
     job = tasks.announce_then_wait.dispatch(announcement.path, "kept").job
-    _, direct = own_server
-    with proxied(direct) as (proxy, through):
-        environment = {**direct, **through}
+    _, direct_env = disposable_server
+    with proxied(direct_env) as (proxy, proxy_env):
+        environment = {**direct_env, **proxy_env}
         process = worker_process("--threads=1", settings=SETTINGS, env=environment)
         announcement.wait()
         later = tasks.add.dispatch(1, 1).job
-        # Its own connections end, and before it can open others there are none.
+        # Close the worker's connections, and use up the limit before it can reconnect.
         proxy.refuse()
-        with all_connections():
+        with exhaust_connections():
             proxy.forward()
             announcement.release()
-            # Until now this thread of the worker has not asked for one.
+            # The thread that stores outcomes has not tried to reconnect until now.
             process.wait_for("Cannot store the outcomes of jobs, retrying")
-            said = process.output.partition("Cannot store")[2].partition("\n")[0]
-            assert "too many" in said.lower()
+            error_message = process.output.partition("Cannot store")[2].partition("\n")[
+                0
+            ]
+            assert "too many" in error_message.lower()
             process.wait_for("Cannot claim jobs, retrying")
             assert (row(job)["status"], row(later)["status"]) == ("running", "pending")
             assert process.is_running

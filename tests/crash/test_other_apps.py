@@ -1,4 +1,4 @@
-"""The queue works beside apps that patch the ORM, wrap cursors or listen to every model."""
+"""The queue works with apps that patch the ORM, wrap cursors or receive every model's signals."""
 
 import json
 import signal
@@ -35,8 +35,8 @@ def environment(request, tmp_path):
         }
 
 
-def use(environment, *steps):
-    done = subprocess.run(
+def run_steps(environment, *steps):
+    result = subprocess.run(
         [sys.executable, "-m", "tests.other_apps", *steps],
         capture_output=True,
         text=True,
@@ -44,26 +44,27 @@ def use(environment, *steps):
         env=environment,
         timeout=4 * DEADLINE,
     )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
 def test_dispatch_schedules_workers_and_admin(environment, worker_process):
-    use(environment, "set_up")
+    run_steps(environment, "set_up")
     worker = worker_process(env=environment)
     worker.wait_for("is ready")
-    use(environment, "beside_a_worker")
+    run_steps(environment, "beside_a_worker")
     worker.send(signal.SIGTERM)
     assert worker.wait() == 0
     assert "Traceback" not in worker.output
     assert "Cannot" not in worker.output
-    # Last, since the tour moves the clock and so leaves the next tick in the future.
-    use(environment, "alone")
+    # This step comes last because it advances the clock, which leaves the schedule's
+    # next tick in the future.
+    run_steps(environment, "alone")
 
 
 @pytest.fixture
 def check(tmp_path, worker_process):
-    """Return a function that adds lines to the settings, and returns the output of `check`."""
+    """Return a function that appends lines to the settings and returns the output of `check`."""
 
     def run(lines):
         text = f"from tests.other_apps.settings import *\n{lines}"

@@ -17,11 +17,11 @@ from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, with_worker_tasks
 
 WINDOWS = {"DJANGO_SETTINGS_MODULE": "tests.support.settings.windows"}
-NOTICE = "so jobs run in this process. Pass --in-process"
+IN_PROCESS_NOTICE = "so jobs run in this process. Pass --in-process"
 
 
 @pytest.fixture(autouse=True)
-def known():
+def register_tasks():
     with with_worker_tasks():
         yield
 
@@ -35,7 +35,9 @@ def wait_for_success(process, job):
     "arguments", [[], pytest.param(["--in-process"], marks=pytest.mark.slow)]
 )
 def test_windows_runs_jobs_in_process(worker_process, arguments):
-    """A dispatch wakes the idle worker: no poll comes within the test."""
+    """A dispatch wakes the idle worker. The poll interval is too long for a poll to
+    find the job.
+    """
     settings = {**SETTINGS, "POLL_INTERVAL": 10 * DEADLINE}
     process = worker_process(*arguments, settings=settings, env=WINDOWS)
     wait_for_success(process, tasks.add.dispatch(1, 2).job)
@@ -45,13 +47,13 @@ def test_windows_runs_jobs_in_process(worker_process, arguments):
     process.send(signal.SIGINT)
     assert process.wait() == 0
     assert "Traceback" not in process.output
-    assert process.output.count(NOTICE) == (0 if arguments else 1)
+    assert process.output.count(IN_PROCESS_NOTICE) == (0 if arguments else 1)
 
 
 @pytest.mark.parametrize(
     "option", ["--reload", "--max-jobs=5", "--max-memory=500", "--processes=2"]
 )
-def test_windows_refuses_options_for_child_processes(monkeypatch, option):
+def test_windows_rejects_options_that_need_child_processes(monkeypatch, option):
     monkeypatch.delattr(signal, "SIGHUP")
     flag = option.partition("=")[0]
     with pytest.raises(CommandError, match=f"^{flag} needs child processes"):
@@ -59,26 +61,26 @@ def test_windows_refuses_options_for_child_processes(monkeypatch, option):
 
 
 @pytest.mark.skipif("connection.vendor != 'sqlite'", reason="no database code differs")
-def test_macos_lease_runs_out_in_sleep(worker_process, tmp_path):
-    """The task learns of the lost lease at once, though no renewal is due within the test."""
-    slept, lease = tmp_path / "slept", 100 * DEADLINE
-    slept.touch()
-    words = tmp_path / "words"
-    words.touch()
-    job = worker_tasks.wait_until_lost.dispatch(str(words)).job
+def test_macos_lease_expires_during_system_sleep(worker_process, tmp_path):
+    """The task is notified of the lost lease immediately, although no renewal is due yet."""
+    slept_seconds_file, lease = tmp_path / "slept", 100 * DEADLINE
+    slept_seconds_file.touch()
+    task_log = tmp_path / "words"
+    task_log.touch()
+    job = worker_tasks.wait_until_lost.dispatch(str(task_log)).job
     process = worker_process(
         "--threads=1",
         settings={**SETTINGS, "LEASE": lease},
         env={
             "DJANGO_SETTINGS_MODULE": "tests.support.settings.macos",
-            "SLEPT": str(slept),
+            "SLEPT": str(slept_seconds_file),
         },
     )
-    eventually(lambda: "started" in words.read_text())
+    eventually(lambda: "started" in task_log.read_text())
     children = process.children()
     # While the machine sleeps, another worker takes the job over.
     Job.objects.filter(pk=job.pk).update(processing_token=uuid4())
-    slept.write_text(str(lease))
-    eventually(lambda: "lost" in words.read_text())
+    slept_seconds_file.write_text(str(lease))
+    eventually(lambda: "lost" in task_log.read_text())
     wait_for_success(process, tasks.add.dispatch(1, 2).job)
     assert process.children() == children

@@ -1,4 +1,4 @@
-"""Real workers and jobs that kill them: only those are stopped, and nothing spins."""
+"""Poison jobs, which kill their worker process: only they fail, and there is no crash loop."""
 
 import re
 import signal
@@ -15,13 +15,13 @@ from tests.support.workers import end_leases, statuses, with_worker_tasks
 
 
 @pytest.fixture(autouse=True)
-def known():
+def register_tasks():
     with with_worker_tasks():
         yield
 
 
-def test_062_only_the_job_that_kills_its_process_fails(worker, announcement):
-    """Beside three long innocent ones, with others behind it that never notice."""
+def test_only_the_job_that_kills_its_process_fails(worker, announcement):
+    """Three long jobs share the poison job's process. Jobs dispatched later are unaffected."""
     innocent = [
         tasks.announce_then_wait.dispatch(announcement.path, number).job
         for number in range(3)
@@ -30,7 +30,8 @@ def test_062_only_the_job_that_kills_its_process_fails(worker, announcement):
     for _ in innocent:
         announcement.wait()
     poison = worker_tasks.kill_own_process.dispatch().job
-    # They ran beside it when it struck, so that each is now run alone, one at a time.
+    # The long jobs were running when the process died, so each now runs in a process of
+    # its own, one at a time.
     for _ in innocent:
         announcement.wait()
         others = [tasks.add.dispatch(1, n).job for n in range(5)]
@@ -47,17 +48,15 @@ def test_062_only_the_job_that_kills_its_process_fails(worker, announcement):
         assert (values["recoveries"], values["lost_alone"]) == (1, 0)
         assert (values["claims"], values["attempts"]) == (2, 1)
     assert not Job.objects.filter(args__contains="1,").exclude(recoveries=0).exists()
-    # No job is to run alone any more, and the process for that is let go.
+    # No job needs a process of its own any more, so the extra process exits.
     eventually(lambda: len(process.children()) == 1)
     process.send(signal.SIGTERM)
     assert process.wait() == 0
 
 
 @pytest.mark.slow
-def test_062_hundreds_that_were_claimed_ahead_of_it_never_notice(
-    worker_process, announcement
-):
-    """Quick jobs wait behind a poison job in its process, beside three long ones."""
+def test_prefetched_jobs_are_not_blamed_for_poison_job(worker_process, announcement):
+    """Many quick jobs are claimed and wait behind a poison job, while three long jobs run."""
     innocent = [
         tasks.announce_then_wait.dispatch(announcement.path, number).job
         for number in range(3)
@@ -73,7 +72,7 @@ def test_062_hundreds_that_were_claimed_ahead_of_it_never_notice(
     )
     for _ in innocent:
         announcement.wait()
-    # By these it learns that jobs are quick.
+    # These jobs teach the worker that jobs are quick, so that it claims many in advance.
     first = [tasks.add.spec(0, number) for number in range(50)]
     done = [dispatch.job.pk for dispatch in Job.objects.dispatch_many(first)]
     eventually(
@@ -112,7 +111,8 @@ def test_four_lost_nodes_do_not_fail_a_healthy_long_job(worker, announcement):
             announcement.wait()
         process.kill()
         assert end_leases(Job.objects.all())
-    assert row(jobs[0])["recoveries"] == 3  # the fourth is seen by the next claim
+    # Only the next claim counts the fourth loss.
+    assert row(jobs[0])["recoveries"] == 3
     announcement.release(2)
     assert worker("--drain").wait() == 0
     assert [row(job)["status"] for job in jobs] == [Status.SUCCEEDED] * 2
@@ -120,16 +120,16 @@ def test_four_lost_nodes_do_not_fail_a_healthy_long_job(worker, announcement):
 
 
 @pytest.mark.parametrize("mode", ["--stop-after=8", "--in-process"])
-def test_without_a_process_for_it_a_job_waits_until_it_is_alone(
+def test_suspect_waits_for_other_jobs_if_no_extra_process_is_available(
     worker, announcement, mode
 ):
-    """No place aside is had where jobs are numbered or there is but one process."""
+    """With --stop-after or --in-process, no extra process is started for a job that crashed."""
     lost = tasks.announce_then_wait.dispatch(announcement.path, "lost").job
     Job.objects.filter(pk=lost.pk).update(suspect=1, recoveries=1)
     long = tasks.announce_then_wait.dispatch(announcement.path, "long").job
     process = worker(mode, "--threads=3")
     assert announcement.wait().endswith(" long")
-    # Now its turn has come: nothing else starts, so that it will be alone.
+    # The suspect job is next, so no other job starts until it has run on its own.
     later = tasks.add.dispatch(1, 1).job
     announcement.release()
     assert announcement.wait().endswith(" lost")
@@ -143,14 +143,14 @@ def test_without_a_process_for_it_a_job_waits_until_it_is_alone(
 
 
 @pytest.mark.slow
-def test_153_children_that_die_at_once_are_started_ever_more_slowly(worker_process):
+def test_children_dying_at_startup_are_restarted_with_backoff(worker_process):
     settings = {"TASK_MODULES": ["tests.support.tasks.dying_at_import"]}
     process = worker_process(settings=settings)
     process.wait_for("its replacement starts in 2 s")
-    said = process.output.partition("its replacement starts in 2 s")[0]
-    pauses = re.findall(r"its replacement starts in ([\d.]+) s", said)
-    # They begin anew after one that was so slow to die that it is no cause for a pause.
-    assert pauses[-3:] == ["0", "0.5", "1"]
-    assert said.count("exited with code 3") == len(pauses) + 1
+    output = process.output.partition("its replacement starts in 2 s")[0]
+    delays = re.findall(r"its replacement starts in ([\d.]+) s", output)
+    # Check only the last delays, because a child that takes long to die resets the backoff.
+    assert delays[-3:] == ["0", "0.5", "1"]
+    assert output.count("exited with code 3") == len(delays) + 1
     process.send(signal.SIGTERM)
     assert process.wait() == 0

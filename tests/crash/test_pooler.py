@@ -1,4 +1,4 @@
-"""Case 101: dispatchers and real workers that share two sessions, by a real PgBouncer."""
+"""Dispatchers and real workers that share two server sessions through a real PgBouncer."""
 
 import os
 import signal
@@ -24,23 +24,23 @@ from tests.support.tasks import worker_tasks
 from tests.support.time_limits import SlowStatement, manual_limit
 from tests.support.workers import SETTINGS, end_leases, statuses, with_worker_tasks
 
-URL = "LEASEQUEUE_TEST_POSTGRES_URL"
-# Renewed after 5 s.
-SHORT = {**SETTINGS, "LEASE": 15, "SAFETY_BUFFER": 0}
-LIMITS = (
+URL_VARIABLE = "LEASEQUEUE_TEST_POSTGRES_URL"
+# With this lease, the first renewal happens after 5 seconds.
+SHORT_LEASE_SETTINGS = {**SETTINGS, "LEASE": 15, "SAFETY_BUFFER": 0}
+TIMEOUT_SETTINGS = (
     "lock_timeout",
     "statement_timeout",
     "idle_in_transaction_session_timeout",
     "idle_session_timeout",
 )
-CALLERS, IDS = 4, 10
+CALLER_COUNT, DEDUP_ID_COUNT = 4, 10
 
 
 @pytest.fixture(scope="module")
 def pooler():
     if connection.vendor != "postgresql":
         pytest.skip("PgBouncer is for PostgreSQL")
-    url = urlsplit(os.environ[URL])
+    url = urlsplit(os.environ[URL_VARIABLE])
     try:
         server = Pooler(url.hostname, url.port)
     except ServerMissing as missing:
@@ -54,13 +54,18 @@ def pooler():
 
 @pytest.fixture
 def worker(pooler, worker_process):
-    """Have this process use the pooler, and start workers that do."""
-    url = urlsplit(os.environ[URL])
-    place = url.netloc.replace(f":{url.port}", f":{pooler.port}")
-    env = {URL: url._replace(netloc=place).geturl(), "LEASEQUEUE_TEST_POOLED": "1"}
+    """Connect this process through the pooler, and yield a function that starts pooled workers."""
+    url = urlsplit(os.environ[URL_VARIABLE])
+    netloc = url.netloc.replace(f":{url.port}", f":{pooler.port}")
+    env = {
+        URL_VARIABLE: url._replace(netloc=netloc).geturl(),
+        "LEASEQUEUE_TEST_POOLED": "1",
+    }
     changes = {"PORT": str(pooler.port), "DISABLE_SERVER_SIDE_CURSORS": True}
     with with_worker_tasks(), private_server.elsewhere(**changes):
-        yield lambda *arguments: worker_process(*arguments, settings=SHORT, env=env)
+        yield lambda *arguments: worker_process(
+            *arguments, settings=SHORT_LEASE_SETTINGS, env=env
+        )
 
 
 def stop(process):
@@ -71,14 +76,14 @@ def stop(process):
 
 
 def dispatch(number):
-    """Dispatch with ids that every caller uses; return what became of each."""
-    said = [
+    """Dispatch jobs with dedup ids that all callers share, and return the outcomes."""
+    outcomes = [
         Job.objects.dispatch(tasks.record_effect, [f"id {n}"], dedup=f"id {n}").outcome
-        for n in range(IDS)
+        for n in range(DEDUP_ID_COUNT)
     ]
     with transaction.atomic():
         tasks.record_effect_atomically.dispatch(f"caller {number}")
-    return said
+    return outcomes
 
 
 def test_a_timeout_cancels_the_statement_through_the_pooler(pooler):
@@ -100,22 +105,30 @@ def test_a_timeout_cancels_the_statement_through_the_pooler(pooler):
         eventually(lambda: not slow.is_running())
 
 
-def test_101_every_verb_works_on_shared_sessions(worker, announcement):
+def test_all_operations_work_through_the_pooler(worker, announcement):
     Job.objects.dispatch_many([tasks.add.spec(n, n) for n in range(100)])
-    # More callers than sessions, all after the same ids, which no worker takes yet.
-    said = [outcome for some in together(CALLERS, dispatch) for outcome in some]
-    assert (said.count("added"), said.count("skipped")) == (IDS, (CALLERS - 1) * IDS)
+    # There are more callers than server sessions, and all compete for the same dedup
+    # ids. No worker is running yet.
+    outcomes = [
+        outcome
+        for caller_outcomes in together(CALLER_COUNT, dispatch)
+        for outcome in caller_outcomes
+    ]
+    assert (outcomes.count("added"), outcomes.count("skipped")) == (
+        DEDUP_ID_COUNT,
+        (CALLER_COUNT - 1) * DEDUP_ID_COUNT,
+    )
     process = worker("--processes=2", "--threads=2")
     eventually(lambda: set(statuses()) == {Status.SUCCEEDED})
-    assert Effect.objects.count() == IDS + CALLERS
-    # Renewed, and told of a cancel while it runs.
+    assert Effect.objects.count() == DEDUP_ID_COUNT + CALLER_COUNT
+    # A running job's lease is renewed, and the job receives a cancel request.
     job = worker_tasks.wait_for_a_cancel.dispatch(announcement.path, True).job
     announcement.wait()
     until = row(job)["processing_until"]
     eventually(lambda: row(job)["processing_until"] > until)
     assert Job.objects.filter(pk=job.pk).cancel().requested == {job.pk}
     eventually(lambda: row(job)["status"] == Status.CANCELLED)
-    # Recovered, when its worker is gone with all its children.
+    # A job is recovered after its worker is killed together with all its children.
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     announcement.wait()
     process.kill()
@@ -129,11 +142,11 @@ def test_101_every_verb_works_on_shared_sessions(worker, announcement):
     call_command("prunejobs", verbosity=0)
     assert not Job.objects.exists()
     stop(process)
-    assert limits_of_all_sessions() == [("0",) * len(LIMITS)] * SESSIONS
+    assert get_timeouts_of_all_sessions() == [("0",) * len(TIMEOUT_SETTINGS)] * SESSIONS
 
 
-def test_101_a_killed_childs_transaction_does_not_stay_open(worker, announcement):
-    """The pooler rolls it back when the child's connection ends."""
+def test_transaction_of_killed_child_does_not_stay_open(worker, announcement):
+    """The pooler rolls the transaction back when the child's connection closes."""
     job = worker_tasks.write_then_wait.dispatch(announcement.path, "effect").job
     process = worker("--threads=1")
     os.kill(int(announcement.wait().split()[0]), signal.SIGKILL)
@@ -145,27 +158,32 @@ def test_101_a_killed_childs_transaction_does_not_stay_open(worker, announcement
     stop(process)
 
 
-def test_101_settings_that_say_nothing_of_the_pooler(pooler):
-    """A worker looks before it sets anything that would reach others."""
+def test_no_session_timeouts_leak_when_pooler_is_not_declared_in_settings(pooler):
+    """The worker detects the pooler before it sets session options that would affect
+    other clients.
+    """
     port = str(pooler.port)
     with private_server.elsewhere(PORT=port, DISABLE_SERVER_SIDE_CURSORS=False):
         for _ in range(2 * SESSIONS):
             with TimeLimit("default"):
                 assert not Job.objects.exists()
             statement_timeout.lift_time_limit("default")
-        assert limits_of_all_sessions() == [("0",) * len(LIMITS)] * SESSIONS
+        assert (
+            get_timeouts_of_all_sessions()
+            == [("0",) * len(TIMEOUT_SETTINGS)] * SESSIONS
+        )
 
 
-def limits_of_all_sessions():
-    """Return what everybody's sessions have in the end, all of them held at once."""
-    found = []
-    asked = ", ".join(f"current_setting('{name}')" for name in LIMITS)
+def get_timeouts_of_all_sessions():
+    """Return the timeout settings of every pooled session, by holding all sessions at once."""
+    rows = []
+    columns = ", ".join(f"current_setting('{name}')" for name in TIMEOUT_SETTINGS)
     with new_connection() as second, second.cursor() as cursor:
         second.set_autocommit(False)
         with transaction.atomic(), connection.cursor() as other:
-            for one in (cursor, other):
-                one.execute(f"SELECT pg_backend_pid(), {asked}")
-                found.append(one.fetchone())
+            for session_cursor in (cursor, other):
+                session_cursor.execute(f"SELECT pg_backend_pid(), {columns}")
+                rows.append(session_cursor.fetchone())
         second.rollback()
-    assert len({pid for pid, *_ in found}) == SESSIONS
-    return [tuple(limits) for _, *limits in found]
+    assert len({pid for pid, *_ in rows}) == SESSIONS
+    return [tuple(limits) for _, *limits in rows]

@@ -1,4 +1,4 @@
-"""Pruners that are killed in the middle, and what is left to others."""
+"""Another worker takes over pruning after the pruning process is killed."""
 
 import contextlib
 import signal
@@ -18,7 +18,7 @@ DAY = 24 * 3600
 
 @contextlib.contextmanager
 def pruning_process():
-    """Yield a process that has pruned one step and hangs in its second."""
+    """Yield a process that has pruned one batch and is hanging in the second."""
     process = subprocess.Popen(
         [
             sys.executable,
@@ -41,30 +41,31 @@ def pruning_process():
             process.kill()
 
 
-def old(count):
+def create_old_jobs(count):
     for _ in range(count):
         JobFactory(succeeded=True, finished_at=DatabaseNow(-2 * DAY))
 
 
-def test_166_a_pruner_that_is_killed_leaves_nothing_half_done():
-    """Case 166: a step is done or not, the next pruner goes on from there.
+def test_killed_pruner_leaves_no_partial_batch():
+    """Each batch is atomic, and the next pruner continues where the killed one stopped.
 
-    It has to wait for the end of the duty's lease, which no other worker may take before.
+    The next pruner can't take over until the lease on the pruning duty has expired.
     """
-    old(12)
+    create_old_jobs(12)
     with pruning_process() as process:
         process.send_signal(signal.SIGKILL)
         process.wait()
-    # Five are gone for good; the step at hand is undone once the server notices.
+    # The first batch of five is committed. The second is rolled back once the server
+    # notices the closed connection.
     eventually(lambda: Job.objects.count() == 7)
-    left = table()
+    remaining_rows = table()
     other = Pruner("default", "host:1")
     other._look()
-    assert table() == left
+    assert table() == remaining_rows
     assert Duty.objects.update(held_until=DatabaseNow(-1)) == 1
 
     def taken_over():
-        # Until the server has let go of the dead one's locks they are passed over.
+        # The rows are skipped until the server has released the killed process's locks.
         Duty.objects.update(due_at=DatabaseNow(-1))
         other._look()
         return not table()

@@ -1,7 +1,7 @@
-"""Real workers whose database takes no writes for a while, as after a failover.
+"""Real workers whose database is temporarily read-only, as after a failover.
 
-On PostgreSQL the server comes back as a standby and is promoted later; on MySQL and MariaDB
-it becomes read-only under its open connections.
+On PostgreSQL, the server restarts as a standby and is promoted later. On MySQL and
+MariaDB, it becomes read-only while its connections stay open.
 """
 
 import signal
@@ -17,18 +17,18 @@ from tests.support.job_rows import row
 from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, statuses, with_worker_tasks
 
-# Told that it can be renewed no more, a run has the buffer left.
-SHORT = {**SETTINGS, "LEASE": 12, "SAFETY_BUFFER": 4}
+# When a run is notified that its lease can't be renewed, the safety buffer still remains.
+SHORT_LEASE_SETTINGS = {**SETTINGS, "LEASE": 12, "SAFETY_BUFFER": 4}
 
 
 @pytest.fixture(autouse=True)
-def known():
+def register_tasks():
     with with_worker_tasks():
         yield
 
 
 class Failover:
-    """What makes a server read-only, and writable again."""
+    """A simulated failover that makes a server read-only, and later writable again."""
 
     def __init__(self, server):
         self._server = server
@@ -37,7 +37,7 @@ class Failover:
     def begin(self):
         self._is_over = False
         if connection.vendor == "mysql":
-            self._switch(1)
+            self._set_read_only(1)
             return
         connection.close()
         self._server.stop_process()
@@ -48,31 +48,33 @@ class Failover:
         if self._is_over:
             return
         if connection.vendor == "mysql":
-            self._switch(0)
+            self._set_read_only(0)
         else:
             with connection.cursor() as cursor:
                 cursor.execute("SELECT pg_promote()")
         self._is_over = True
 
-    def _switch(self, value):
+    def _set_read_only(self, value):
         with connection.cursor() as cursor:
             cursor.execute("SET GLOBAL read_only = %s", [value])
 
 
 @pytest.fixture
-def failover(own_server):
-    made = Failover(own_server[0])
-    yield made
-    made.end()
+def failover(disposable_server):
+    simulated_failover = Failover(disposable_server[0])
+    yield simulated_failover
+    simulated_failover.end()
 
 
 @pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
 def test_an_outcome_is_kept_until_it_can_be_written(
-    worker_process, own_server, failover, announcement, mode
+    worker_process, disposable_server, failover, announcement, mode
 ):
-    """Meanwhile the worker takes no work and does not exit."""
+    """In the meantime, the worker claims no jobs and doesn't exit."""
     job = tasks.announce_then_wait.dispatch(announcement.path, "kept").job
-    process = worker_process(mode, "--threads=1", settings=SETTINGS, env=own_server[1])
+    process = worker_process(
+        mode, "--threads=1", settings=SETTINGS, env=disposable_server[1]
+    )
     announcement.wait()
     later = tasks.add.dispatch(1, 1).job
     failover.begin()
@@ -86,30 +88,30 @@ def test_an_outcome_is_kept_until_it_can_be_written(
     values = row(job)
     assert values["result"] == "kept"
     assert (values["claims"], values["attempts"], values["recoveries"]) == (1, 1, 0)
-    end(process)
+    stop_worker(process)
 
 
 @pytest.mark.slow
-def test_a_run_that_can_not_be_renewed_is_told_in_time_and_run_again(
-    worker_process, own_server, failover, announcement
+def test_run_is_aborted_and_repeated_if_lease_cannot_be_renewed(
+    worker_process, disposable_server, failover, announcement
 ):
     job = worker_tasks.wait_until_lost.dispatch(announcement.path).job
-    process = worker_process(settings=SHORT, env=own_server[1])
+    process = worker_process(settings=SHORT_LEASE_SETTINGS, env=disposable_server[1])
     announcement.wait()
     failover.begin()
     assert announcement.wait() == "lost"
     assert process.is_running
     failover.end()
-    # Once its lease has ended: the worker itself takes it again.
+    # Once the lease has expired, the same worker claims the job again.
     assert announcement.wait().endswith(" started")
     values = row(job)
     assert values["claims"] > 1
     assert (values["attempts"], values["recoveries"]) == (0, values["claims"] - 1)
     Job.objects.filter(pk=job.pk).delete()
-    end(process)
+    stop_worker(process)
 
 
-def end(process):
+def stop_worker(process):
     process.send(signal.SIGTERM)
     assert process.wait() == 0
     process.assert_few_troubles()

@@ -1,4 +1,4 @@
-"""README's first screen, in a project that is made on the spot, by its own commands."""
+"""Follow the README's quick start in a newly created project, using the README's own commands."""
 
 import os
 import signal
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.skipif(
 
 @pytest.fixture
 def project(tmp_path):
-    """A new project with an app `shop`, and what README puts into its files."""
+    """Create a project with an app `shop`, and add the README's snippets to its files."""
     run(tmp_path, "-m", "django", "startproject", "site_of_ann", ".")
     run(tmp_path, "manage.py", "startapp", "shop")
     for snippet in documents.snippets(documents.TASKS):
@@ -38,10 +38,10 @@ def environment():
     return {**names, "PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1"}
 
 
-def run(folder, *command):
-    done = subprocess.run(
+def run(directory, *command):
+    result = subprocess.run(
         [sys.executable, "-W", "error", *command],
-        cwd=folder,
+        cwd=directory,
         env=environment(),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
@@ -49,12 +49,12 @@ def run(folder, *command):
         text=True,
         timeout=2 * DEADLINE,
     )
-    assert done.returncode == 0, done.stdout
-    return done.stdout
+    assert result.returncode == 0, result.stdout
+    return result.stdout
 
 
-def test_first_screen(project, tmp_path):
-    run(project, *command("migrate"))
+def test_readme_quick_start(project, tmp_path):
+    run(project, *get_readme_command("migrate"))
     run(
         project,
         "manage.py",
@@ -69,7 +69,7 @@ def test_first_screen(project, tmp_path):
     log = tmp_path / "log"
     with log.open("wb") as file:
         worker = subprocess.Popen(
-            [sys.executable, "-W", "error", *command("runjobs")],
+            [sys.executable, "-W", "error", *get_readme_command("runjobs")],
             cwd=project,
             env=environment(),
             stdout=file,
@@ -77,25 +77,29 @@ def test_first_screen(project, tmp_path):
             start_new_session=True,
         )
     try:
-        eventually(lambda: status(project) == "succeeded" or worker.poll() is not None)
+        eventually(
+            lambda: get_job_status(project) == "succeeded" or worker.poll() is not None
+        )
         worker.send_signal(signal.SIGTERM)
         assert worker.wait(DEADLINE) == 0, log.read_text()
     finally:
         worker.kill()
         worker.wait()
-    assert status(project) == "succeeded", log.read_text()
+    assert get_job_status(project) == "succeeded", log.read_text()
     assert "Welcome, ann!" in log.read_text()
 
 
-def command(name):
-    """Return a command of README's, without its `python`."""
-    (found,) = [words for words in documents.commands() if words.endswith(f" {name}")]
-    python, *rest = found.split()
+def get_readme_command(name):
+    """Return the README's command line that ends with `name`, without the leading `python`."""
+    (command_line,) = [
+        line for line in documents.commands() if line.endswith(f" {name}")
+    ]
+    python, *rest = command_line.split()
     assert python == "python"
     return rest
 
 
-def status(project):
+def get_job_status(project):
     with sqlite3.connect(project / "db.sqlite3") as database:
         rows = database.execute("SELECT status FROM leasequeue_job").fetchall()
     database.close()

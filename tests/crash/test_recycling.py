@@ -1,4 +1,4 @@
-"""Children that are replaced by fresh ones, between jobs and with nothing lost."""
+"""Child processes are recycled (replaced by new ones) between jobs, without losing any job."""
 
 import os
 import signal
@@ -16,20 +16,20 @@ from tests.support.workers import gate, statuses, with_worker_tasks
 
 
 @pytest.fixture(autouse=True)
-def known():
+def register_tasks():
     with with_worker_tasks():
         yield
 
 
 @pytest.fixture
-def runs(tmp_path):
-    """Dispatch jobs that note the process that ran them; returns a Gate, which is open."""
-    with gate(tmp_path) as opened:
-        opened.open()
-        yield opened
+def run_recorder(tmp_path):
+    """Yield an open Gate, which records the process that ran each job passing through it."""
+    with gate(tmp_path) as open_gate:
+        open_gate.open()
+        yield open_gate
 
 
-def note(runs, number):
+def dispatch_recording_jobs(runs, number):
     return [
         worker_tasks.pass_gate.dispatch(runs.path, "ran").job for _ in range(number)
     ]
@@ -40,14 +40,14 @@ def stop(process):
     assert process.wait() == 0
 
 
-def test_each_child_runs_so_many_jobs(worker, runs):
-    note(runs, 12)
+def test_each_child_runs_at_most_max_jobs(worker, run_recorder):
+    dispatch_recording_jobs(run_recorder, 12)
     process = worker("--processes=1", "--threads=2", "--max-jobs=5", "--drain")
     assert process.wait() == 0
-    counts = Counter(pid for pid, _ in runs.runs())
+    counts = Counter(pid for pid, _ in run_recorder.runs())
     assert sum(counts.values()) == 12
     assert max(counts.values()) <= 5
-    # More, if what was claimed and did not start at once was given back.
+    # There can be more than three children if a claimed job didn't start in time and was released.
     assert len(counts) >= 3
     ran = set(Job.objects.values_list("status", "attempts", "recoveries"))
     assert ran == {("succeeded", 1, 0)}
@@ -55,35 +55,39 @@ def test_each_child_runs_so_many_jobs(worker, runs):
     assert "stopped claiming jobs: it has run" in process.output
 
 
-def test_a_long_job_goes_on_beside_the_next_child(worker, announcement, runs):
-    """It is neither told to stop nor run again, and its slot has two processes at most."""
+def test_long_job_continues_while_replacement_child_runs(
+    worker, announcement, run_recorder
+):
+    """The job is neither stopped nor repeated, and at most two child processes exist at a time."""
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     process = worker(
         "--processes=1", "--threads=2", "--max-jobs=2", "--shutdown-timeout=0"
     )
     old = announcement.wait()
     for number in (2, 4, 6):
-        note(runs, 2)
-        eventually(lambda number=number: len(runs.runs()) == number)
+        dispatch_recording_jobs(run_recorder, 2)
+        eventually(lambda number=number: len(run_recorder.runs()) == number)
         assert len(process.children()) <= 2
-    # Of two jobs of the first child the long one is one.
-    assert Counter(pid for pid, _ in runs.runs())[old] <= 1
+    # The long job counts as one of the first child's two jobs.
+    assert Counter(pid for pid, _ in run_recorder.runs())[old] <= 1
     assert row(job)["status"] == Status.RUNNING
     announcement.release()
     eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
     assert (row(job)["claims"], row(job)["recoveries"]) == (1, 0)
     eventually(lambda: int(old) not in process.children())
-    note(runs, 2)
-    eventually(lambda: len(runs.runs()) == 8)
+    dispatch_recording_jobs(run_recorder, 2)
+    eventually(lambda: len(run_recorder.runs()) == 8)
     stop(process)
     assert statuses() == {Status.SUCCEEDED: 9}
 
 
-def test_one_that_is_killed_beside_the_next_child(worker, announcement, runs):
+def test_job_is_recovered_if_retiring_child_is_killed(
+    worker, announcement, run_recorder
+):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     process = worker("--processes=1", "--threads=2", "--max-jobs=2", "--drain")
     old = int(announcement.wait())
-    note(runs, 1)
+    dispatch_recording_jobs(run_recorder, 1)
     eventually(lambda: len(process.children()) == 2)
     os.kill(old, signal.SIGKILL)
     assert int(announcement.wait()) != old
@@ -93,13 +97,15 @@ def test_one_that_is_killed_beside_the_next_child(worker, announcement, runs):
     assert statuses() == {Status.SUCCEEDED: 2}
 
 
-def test_a_stop_waits_for_both(worker, announcement, runs):
+def test_shutdown_waits_for_retiring_and_replacement_child(
+    worker, announcement, run_recorder
+):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     process = worker(
         "--processes=1", "--threads=2", "--max-jobs=2", "--shutdown-timeout=600"
     )
     announcement.wait()
-    note(runs, 1)
+    dispatch_recording_jobs(run_recorder, 1)
     eventually(lambda: process.output.count("is ready as worker") == 2)
     process.send(signal.SIGTERM)
     eventually(lambda: len(process.children()) == 1)
@@ -108,17 +114,17 @@ def test_a_stop_waits_for_both(worker, announcement, runs):
     assert (row(job)["status"], row(job)["claims"]) == (Status.SUCCEEDED, 1)
 
 
-def test_a_child_that_has_grown_too_large(worker, announcement, runs):
-    """Not while it has run no job; and its running jobs end first, whatever it uses."""
+def test_child_exceeding_max_memory_is_replaced(worker, announcement, run_recorder):
+    """A child is only replaced after it has run a job, and its running jobs always finish first."""
     job = worker_tasks.grow.dispatch(announcement.path, 200).job
     process = worker("--processes=1", "--threads=2", "--max-memory=200")
     old = announcement.wait()
-    note(runs, 1)
+    dispatch_recording_jobs(run_recorder, 1)
     process.wait_for("stopped claiming jobs: it uses more than 200 MiB of memory")
     eventually(lambda: len(process.children()) == 2)
-    note(runs, 3)
-    eventually(lambda: len(runs.runs()) == 4)
-    assert old not in {pid for pid, _ in runs.runs()[1:]}
+    dispatch_recording_jobs(run_recorder, 3)
+    eventually(lambda: len(run_recorder.runs()) == 4)
+    assert old not in {pid for pid, _ in run_recorder.runs()[1:]}
     assert row(job)["status"] == Status.RUNNING
     announcement.release()
     eventually(lambda: row(job)["status"] == Status.SUCCEEDED)

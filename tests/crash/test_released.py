@@ -1,4 +1,4 @@
-"""A release's database opens whole, and its workers go on while this version is installed."""
+"""Upgrades: a released version's database stays usable, and its workers keep working."""
 
 import json
 import os
@@ -18,16 +18,16 @@ from tests.support.helpers import eventually
 from tests.support.job_rows import row
 from tests.support.processes import ROOT
 
-OLD = ROOT / "tests/released/0.1.0.zip"
-# One process each, since to start one takes most of the time.
-FILL = """
+OLD_RELEASE_ARCHIVE = ROOT / "tests/released/0.1.0.zip"
+# Each script runs all its steps in one process, because starting a process takes most of the time.
+POPULATE_SCRIPT = """
 call_command("migrate", verbosity=0)
 tasks.fill(path)
 with contextlib.suppress(CommandError):  # a job fails
     call_command("runjobs", "--drain", "--in-process")
 tasks.fill_more(path)
 """
-OPEN = """
+UPGRADE_SCRIPT = """
 call_command("migrate", verbosity=0)
 from django_leasequeue.models.job import Job
 for job in Job.objects.all():
@@ -42,7 +42,7 @@ failed.retry()
 
 @pytest.fixture
 def database(tmp_path):
-    """The name of an empty database beside the tests' own."""
+    """Yield the name of an empty database on the same server as the test database."""
     if connection.vendor == "sqlite":
         yield str(tmp_path / "released.sqlite3")
         return
@@ -56,19 +56,20 @@ def database(tmp_path):
 
 @pytest.fixture(scope="module")
 def unpacked(request, tmp_path_factory):
-    """The old version in a folder: from the archive, each process would compile it again.
+    """Return a directory with the unpacked old release.
 
-    It is 0.1.0, unless the test names another release as an indirect parameter.
+    Importing from the archive would make every process compile the package again. The
+    release is 0.1.0, unless the test names another one as an indirect parameter.
     """
-    folder = tmp_path_factory.mktemp("released")
-    release = getattr(request, "param", OLD.stem)
-    shutil.unpack_archive(OLD.with_stem(release), folder)
-    return folder
+    directory = tmp_path_factory.mktemp("released")
+    release = getattr(request, "param", OLD_RELEASE_ARCHIVE.stem)
+    shutil.unpack_archive(OLD_RELEASE_ARCHIVE.with_stem(release), directory)
+    return directory
 
 
 @pytest.fixture
 def start(tmp_path, database, unpacked):
-    """Start `manage.py` with arguments, or a script, with a version of the package."""
+    """Yield a function that runs a command or script with the "old" or "new" package version."""
     processes = []
 
     def start(version, *arguments, script=None):
@@ -82,14 +83,14 @@ def start(tmp_path, database, unpacked):
             arguments = ["-c", "\n".join([*lines, script])]
         else:
             arguments = ["-m", "django", *arguments]
-        places = [str(unpacked)] if version == "old" else []
+        extra_paths = [str(unpacked)] if version == "old" else []
         names = dict.fromkeys(("default", "other"), database)
         process = subprocess.Popen(
             [sys.executable, *arguments],
             cwd=tmp_path,
             env={
                 **os.environ,
-                "PYTHONPATH": os.pathsep.join([*places, str(ROOT)]),
+                "PYTHONPATH": os.pathsep.join([*extra_paths, str(ROOT)]),
                 "DJANGO_SETTINGS_MODULE": "tests.released.settings",
                 "LEASEQUEUE_TEST_NAMES": json.dumps(names),
                 "LEASEQUEUE_TEST_VERSION": version,
@@ -103,22 +104,24 @@ def start(tmp_path, database, unpacked):
 
     yield start
     for process in processes:
-        if process.poll() is None:  # the test has failed
+        if process.poll() is None:  # This only happens if the test failed.
             process.kill()
             process.communicate()
 
 
-def finished(process):
+def wait_for_success(process):
     output = process.communicate()[0]
     assert process.returncode == 0, output
     return output
 
 
-def test_old_rows_are_whole_and_old_workers_go_on(
+def test_old_rows_survive_upgrade_and_old_workers_keep_working(
     start, announcement, monkeypatch, tmp_path
 ):
-    finished(start("old", script=FILL))
-    jobs = json.loads(finished(start("new", script=OPEN)).splitlines()[-1])
+    wait_for_success(start("old", script=POPULATE_SCRIPT))
+    jobs = json.loads(
+        wait_for_success(start("new", script=UPGRADE_SCRIPT)).splitlines()[-1]
+    )
     assert Counter(job["status"] for job in jobs) == {
         "succeeded": 3,
         "failed": 1,
@@ -131,32 +134,33 @@ def test_old_rows_are_whole_and_old_workers_go_on(
         start(version, "runjobs", "--drain", "--threads=2")
         for version in ("old", "new")
     ]
-    # No job ends until both run one. Otherwise the first to start might run them all.
+    # Block all jobs until each worker is running one. Otherwise the first worker to
+    # start might run them all.
     children = set()
     while len(children) < len(workers):
         children.add(announcement.wait())
-    # With some to spare, so that a job that runs twice fails the test instead of hanging.
+    # Release more than needed, so that a job that runs twice fails the test instead of hanging.
     announcement.release(10 * len(jobs))
     outputs = [worker.communicate()[0] for worker in workers]
     runs = [line.split() for line in (tmp_path / "log").read_text().splitlines()]
-    wanted = {f"{kind}-{n}" for kind in ("job", "key") for n in range(100)}
-    assert Counter(word for word, _ in runs) == Counter({*wanted, "ended", "grouped"})
+    expected = {f"{kind}-{n}" for kind in ("job", "key") for n in range(100)}
+    assert Counter(word for word, _ in runs) == Counter({*expected, "ended", "grouped"})
     assert {version for _, version in runs} == {"old", "new"}, outputs
 
 
-FILL_WORKFLOWS = """
+POPULATE_WORKFLOWS_SCRIPT = """
 from tests.released import workflows
 call_command("migrate", verbosity=0)
 workflows.fill(path)
 """
-OPEN_WORKFLOWS = """
+UPGRADE_WORKFLOWS_SCRIPT = """
 from tests.released import workflows
 call_command("migrate", verbosity=0)
 workflows.check_rows(path)
 workflows.dispatch_more(path, "new")
 """
-# A draining worker fires no schedules, so the script does.
-WORK = """
+# A draining worker doesn't fire schedules, so the script fires them itself.
+WORKER_SCRIPT = """
 from tests.released import workflows
 if %r == "old":
     workflows.dispatch_more(path, "old")
@@ -166,23 +170,26 @@ call_command("runjobs", "--drain", "--in-process", "--threads=2")
 
 
 @pytest.mark.parametrize("unpacked", ["0.2.0.dev0"], indirect=True)
-def test_workflows_limits_and_schedules_go_on_in_both_versions(
+def test_workflows_limits_and_schedules_work_in_both_versions(
     start, announcement, monkeypatch, tmp_path
 ):
-    finished(start("old", script=FILL_WORKFLOWS))
-    finished(start("new", script=OPEN_WORKFLOWS))
+    wait_for_success(start("old", script=POPULATE_WORKFLOWS_SCRIPT))
+    wait_for_success(start("new", script=UPGRADE_WORKFLOWS_SCRIPT))
     monkeypatch.setenv("LEASEQUEUE_TEST_ANNOUNCEMENT", announcement.path)
-    workers = [start(version, script=WORK % version) for version in ("old", "new")]
-    # No job ends until both run one.
+    workers = [
+        start(version, script=WORKER_SCRIPT % version) for version in ("old", "new")
+    ]
+    # Block all jobs until each worker is running one.
     processes = set()
     while len(processes) < len(workers):
         processes.add(announcement.wait())
     announcement.release(1000)
     for worker in workers:
-        finished(worker)
+        wait_for_success(worker)
     runs = [line.split() for line in (tmp_path / "log").read_text().splitlines()]
     assert {version for _, version in runs} == {"old", "new"}
-    # Each once. Not among them: expired, cancelled and paused work, and starts above the rate.
+    # Each job ran exactly once. Jobs that are expired, cancelled, paused or over their
+    # rate limit didn't run.
     assert sorted(word for word, _ in runs) == sorted(
         [
             *("ended", "member", "rated-0", "rated-1", "later", "fresh", "tick"),
@@ -194,13 +201,13 @@ def test_workflows_limits_and_schedules_go_on_in_both_versions(
     )
 
 
-CANCEL = """
+SELF_CANCEL_SCRIPT = """
 call_command("migrate", verbosity=0)
 from django_leasequeue import run_job
 job = tasks.cancel_itself.using(dedup="k").dispatch("no longer wanted").job
 assert run_job(job.pk) == "cancelled"
 """
-LOOK = """
+INSPECT_CANCELLED_JOB_SCRIPT = """
 from django_leasequeue.models import Job
 job = Job.objects.get()
 assert (job.status, [cause.kind for cause in job.why()]) == ("cancelled", ["cancelled"])
@@ -210,12 +217,12 @@ assert tasks.note.using(dedup="k").dispatch(path, "next").added
 """
 
 
-def test_the_old_version_reads_a_job_that_has_cancelled_itself(start):
-    finished(start("new", script=CANCEL))
-    finished(start("old", script=LOOK))
+def test_old_version_reads_job_that_cancelled_itself(start):
+    wait_for_success(start("new", script=SELF_CANCEL_SCRIPT))
+    wait_for_success(start("old", script=INSPECT_CANCELLED_JOB_SCRIPT))
 
 
-LIMITED = """
+CREATE_LIMITED_JOBS_SCRIPT = """
 call_command("migrate", verbosity=0)
 from uuid import uuid4
 from django_leasequeue import Group, Rate
@@ -234,7 +241,7 @@ follower = tasks.note.using(after=plain, concurrency="c").dispatch(path, "follow
 limited.using(after=[follower, Group("g")]).dispatch(path, "last")
 limited.using(after_group="g").dispatch(path, "after")
 """
-MAKE_PENDING = """
+MAKE_PENDING_SCRIPT = """
 from django_leasequeue import db
 from django_leasequeue.models import Job
 assert len(Job.objects.all().retry().retried) == 2
@@ -248,9 +255,9 @@ assert db.lanes(Job._meta.db_table, "default") == []  # so its workers sleep
 
 
 def test_old_workers_start_neither_limited_jobs_nor_followers(start, tmp_path):
-    finished(start("new", script=LIMITED))
-    finished(start("old", script=MAKE_PENDING))
-    finished(start("new", "runjobs", "--drain", "--in-process"))
+    wait_for_success(start("new", script=CREATE_LIMITED_JOBS_SCRIPT))
+    wait_for_success(start("old", script=MAKE_PENDING_SCRIPT))
+    wait_for_success(start("new", "runjobs", "--drain", "--in-process"))
     words = (
         "new",
         "lost",
@@ -265,26 +272,27 @@ def test_old_workers_start_neither_limited_jobs_nor_followers(start, tmp_path):
     assert sorted(runs) == sorted(["plain old", *(f"{word} new" for word in words)])
 
 
-def test_an_old_supervisor_renews_and_gives_back_what_a_new_child_claims(
+def test_old_supervisor_renews_and_releases_jobs_of_new_child(
     worker_process, announcement, tmp_path
 ):
-    """Its files are replaced while it runs, so its next child is of this version."""
-    installed = shutil.copy(OLD, tmp_path)
+    """The package is upgraded while the supervisor runs, so its next child uses the new version."""
+    installed = shutil.copy(OLD_RELEASE_ARCHIVE, tmp_path)
     process = worker_process(
         *["--threads=2", "--shutdown-timeout=600"],
-        # Renewed after five seconds; a busy machine may stand still for as long.
+        # The lease is renewed after five seconds. A shorter one could expire while a
+        # busy machine stalls.
         settings={"LEASE": 15, "SAFETY_BUFFER": 1},
         env={
             "DJANGO_SETTINGS_MODULE": "tests.released.settings",
             "PYTHONPATH": os.pathsep.join([installed, str(ROOT)]),
-            # Else `python -m` finds this version in the current folder first.
+            # Without this, `python -m` would import the new version from the current directory.
             "PYTHONSAFEPATH": "1",
         },
     )
     process.wait_for("The worker starts")
-    old_child = eventually(lambda: started_by_old_version(process))
+    old_child = eventually(lambda: get_old_version_child(process))
     os.kill(old_child, signal.SIGSTOP)
-    # From here on Python finds this version.
+    # Once the archive is deleted, Python imports the new version.
     os.unlink(installed)
     os.kill(old_child, signal.SIGKILL)
 
@@ -295,7 +303,7 @@ def test_an_old_supervisor_renews_and_gives_back_what_a_new_child_claims(
     eventually(lambda: row(job)["processing_until"] != lease_end, interval=0.2)
     assert (row(job)["status"], row(job)["claims"]) == (Status.RUNNING, 1)
 
-    # No other child is to take the job that is given back.
+    # Stop the supervisor first, so that no new child claims the job after it is released.
     process.send(signal.SIGTERM)
     process.wait_for("The worker stops")
     os.kill(child, signal.SIGKILL)
@@ -304,8 +312,8 @@ def test_an_old_supervisor_renews_and_gives_back_what_a_new_child_claims(
     assert "killed by SIGKILL" in row(job)["errors"][-1]["message"]
 
 
-def started_by_old_version(process):
-    """Return the process's child, once it runs the module by which 0.1.0 starts one."""
+def get_old_version_child(process):
+    """Return the pid of the process's child once it runs 0.1.0's entry module, otherwise None."""
     [child] = process.children() or [None]
     command = Path(f"/proc/{child}/cmdline").read_text() if child else ""
     return child if "\0django_leasequeue.worker.child\0" in command else None

@@ -7,7 +7,7 @@ from tests.support.helpers import DEADLINE
 from tests.support.workers import SETTINGS
 
 
-def test_results_of_a_worker_in_another_process(worker_process):
+def test_wait_returns_result_from_worker_in_another_process(worker_process):
     job, other = (tasks.add.dispatch(number, 2).job for number in (1, 2))
     worker_process("--in-process", settings=SETTINGS)
     assert job.wait(DEADLINE) == 3

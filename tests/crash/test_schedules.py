@@ -1,4 +1,4 @@
-"""Processes that make ticks of one schedule, and are killed without a word."""
+"""Scheduler processes that are killed with SIGKILL while they create jobs for schedule ticks."""
 
 import signal
 import subprocess
@@ -12,9 +12,10 @@ from tests.support.processes import ROOT
 from tests.support.scheduling import HALF, SECOND, STEP, a_schedule, tick
 
 
-def test_130_one_job_of_each_tick_whichever_worker_is_killed():
-    """Case 130; eight processes and a minute are `python -m benchmarks.ticking`'s."""
-    # Some ticks are past, so that there is work from the first kill on.
+def test_each_tick_creates_one_job_although_workers_are_killed():
+    """This is a short version of `python -m benchmarks.ticking` (eight processes for a minute)."""
+    # Start with overdue ticks, so that the schedulers already have work when the first
+    # one is killed.
     rule = every(seconds=1, missed="all", overlap="allow", args=[1, 2])
     a_schedule(rule, ago=20 * SECOND)
     schedulers = Schedulers(3, worker_environment())
@@ -30,7 +31,7 @@ def test_130_one_job_of_each_tick_whichever_worker_is_killed():
     assert wrong == [] and schedulers.killed
 
 
-KILLED_IN_A_BATCH = """
+KILL_DURING_BATCH_SCRIPT = """
 import os, signal, django
 django.setup()
 import tests.tasks
@@ -41,12 +42,12 @@ Scheduler("default")._look()
 """
 
 
-def test_a_process_killed_between_the_jobs_of_a_batch_and_its_rows_loses_no_tick():
+def test_kill_between_creating_jobs_and_updating_schedules_loses_no_tick():
     due = [a_schedule(name=name, ago=STEP + HALF) for name in "abc"]
-    command = [sys.executable, "-c", KILLED_IN_A_BATCH]
+    command = [sys.executable, "-c", KILL_DURING_BATCH_SCRIPT]
     code = subprocess.call(
         command, env=worker_environment(), cwd=ROOT, timeout=DEADLINE
     )
     assert code == -signal.SIGKILL and not Job.objects.exists()
-    for one in due:
-        assert len(eventually(lambda one=one: tick(one)).jobs) == 1
+    for schedule in due:
+        assert len(eventually(lambda schedule=schedule: tick(schedule)).jobs) == 1

@@ -1,4 +1,4 @@
-"""Real workers that are killed without a word."""
+"""Real workers that are killed with SIGKILL."""
 
 import os
 import signal
@@ -17,7 +17,7 @@ from tests.support.workers import end_leases, with_worker_tasks
 
 
 @pytest.fixture(autouse=True)
-def known():
+def register_tasks():
     with with_worker_tasks():
         yield
 
@@ -27,7 +27,7 @@ def stop(process):
     assert process.wait() == 0
 
 
-def test_a_killed_childs_job_runs_again_and_its_sibling_notices_nothing(
+def test_killed_childs_job_runs_again_and_other_child_is_unaffected(
     worker, announcement
 ):
     for word in ("a", "b"):
@@ -52,7 +52,7 @@ def test_a_killed_childs_job_runs_again_and_its_sibling_notices_nothing(
     assert "was lost: killed by SIGKILL" in process.output
 
 
-def test_a_job_that_was_killed_in_its_run_does_not_expire(worker, announcement):
+def test_job_killed_while_running_does_not_expire(worker, announcement):
     expiring = tasks.announce_then_wait.using(expires=3600)
     ran, waited = (expiring.dispatch(announcement.path, word).job for word in "ab")
     process = worker("--processes=1", "--threads=1")
@@ -67,12 +67,12 @@ def test_a_job_that_was_killed_in_its_run_does_not_expire(worker, announcement):
     assert (row(waited)["status"], row(waited)["claims"]) == (Status.CANCELLED, 0)
 
 
-def test_a_killed_childs_job_is_pending_before_a_worker_claims_it(worker, announcement):
+def test_killed_childs_job_becomes_pending_without_a_claim(worker, announcement):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
-    # Patient, since on a machine under load the row may be given back only after a while.
+    # Use a long shutdown timeout, because releasing the job can take a while on a busy machine.
     process = worker("--processes=1", "--stop-after=1", "--shutdown-timeout=600")
     child = int(announcement.wait())
-    # While its child is dead the supervisor is told to stop: no other child starts.
+    # Stop the supervisor before killing the child, so that it starts no replacement.
     process.send(signal.SIGTERM)
     process.wait_for("The worker is stopping")
     os.kill(child, signal.SIGKILL)
@@ -81,11 +81,11 @@ def test_a_killed_childs_job_is_pending_before_a_worker_claims_it(worker, announ
     assert (values["status"], values["recoveries"]) == (Status.PENDING, 1)
     assert "killed by SIGKILL" in values["errors"][-1]["message"]
     assert values["processing_token"] is None
-    told = [(event.kind, event.data.get("how")) for event in job.timeline()]
-    assert told[1:] == [("claimed", None), ("worker_lost", "killed by SIGKILL")]
+    events = [(event.kind, event.data.get("how")) for event in job.timeline()]
+    assert events[1:] == [("claimed", None), ("worker_lost", "killed by SIGKILL")]
 
 
-def test_153_an_idle_child_that_is_killed_is_reaped_and_replaced(worker):
+def test_killed_idle_child_is_reaped_and_replaced(worker):
     process = worker("--processes=2")
     eventually(lambda: process.output.count("is ready as worker") == 2)
     before = process.children()
@@ -98,7 +98,7 @@ def test_153_an_idle_child_that_is_killed_is_reaped_and_replaced(worker):
     stop(process)
 
 
-def test_153_children_of_a_killed_supervisor_stop(worker, announcement):
+def test_children_of_killed_supervisor_stop(worker, announcement):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     process = worker("--processes=2", "--threads=1", "--shutdown-timeout=600")
     announcement.wait()
@@ -106,10 +106,12 @@ def test_153_children_of_a_killed_supervisor_stop(worker, announcement):
     children = process.children()
     process.send(signal.SIGKILL)
     assert process.wait() == -signal.SIGKILL
-    # The idle one goes at once, the busy one brings its job to its end. None but they can
-    # take their rows away.
+    # The idle child exits immediately and the busy one finishes its job first. With the
+    # supervisor dead, each child must delete its own Worker row.
     eventually(lambda: [is_alive(pid) for pid in children].count(True) == 1)
-    assert [one.name for one in Worker.objects.all()] == [row(job)["worker"]]
+    assert [worker_row.name for worker_row in Worker.objects.all()] == [
+        row(job)["worker"]
+    ]
     assert row(job)["status"] == Status.RUNNING
     announcement.release()
     eventually(lambda: not any(is_alive(pid) for pid in children))
@@ -118,7 +120,7 @@ def test_153_children_of_a_killed_supervisor_stop(worker, announcement):
     assert "The supervisor is gone" in process.output
 
 
-def test_an_orphan_gives_back_what_does_not_end_in_time(worker, announcement):
+def test_orphaned_child_releases_job_after_shutdown_timeout(worker, announcement):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     process = worker("--shutdown-timeout=0.2")
     child = int(announcement.wait())
@@ -128,9 +130,7 @@ def test_an_orphan_gives_back_what_does_not_end_in_time(worker, announcement):
     assert (values["status"], values["recoveries"]) == (Status.PENDING, 0)
 
 
-def test_044_when_all_are_killed_the_next_worker_recovers_at_the_leases_end(
-    worker, announcement
-):
+def test_job_of_killed_worker_is_recovered_when_lease_expires(worker, announcement):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     process = worker()
     announcement.wait()
@@ -147,11 +147,11 @@ def test_044_when_all_are_killed_the_next_worker_recovers_at_the_leases_end(
     values = row(job)
     assert values["status"] == Status.SUCCEEDED
     assert (values["recoveries"], values["attempts"], values["claims"]) == (1, 1, 2)
-    told = [event.kind for event in job.timeline()]
-    assert told[1:] == ["claimed", "worker_lost", "claimed", "succeeded"]
+    events = [event.kind for event in job.timeline()]
+    assert events[1:] == ["claimed", "worker_lost", "claimed", "succeeded"]
 
 
-def test_068_an_idle_worker_recovers_without_being_asked(worker, announcement):
+def test_idle_worker_recovers_expired_lease_automatically(worker, announcement):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     killed = worker()
     announcement.wait()
@@ -165,20 +165,18 @@ def test_068_an_idle_worker_recovers_without_being_asked(worker, announcement):
     stop(process)
 
 
-def test_an_atomic_task_killed_after_its_writes_leaves_nothing_and_runs_again(
-    worker, announcement
-):
+def test_killed_atomic_task_is_rolled_back_and_runs_again(worker, announcement):
     job = worker_tasks.write_then_wait.dispatch(announcement.path, "effect").job
     process = worker("--threads=1")
     child = int(announcement.wait().split()[0])
     os.kill(child, signal.SIGKILL)
-    again = int(announcement.wait().split()[0])
-    assert again != child
+    new_child = int(announcement.wait().split()[0])
+    assert new_child != child
     assert row(job)["recoveries"] == 1
     assert not Effect.objects.exists()
     announcement.release()
     eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
-    assert Effect.objects.get().pid == again
+    assert Effect.objects.get().pid == new_child
     stop(process)
 
 

@@ -1,4 +1,4 @@
-"""Real workers that are told to stop."""
+"""Graceful shutdown of real workers on SIGTERM, SIGINT and SIGHUP."""
 
 import ctypes
 import os
@@ -16,84 +16,89 @@ from tests.support.job_rows import row
 from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, statuses, with_worker_tasks
 
-# Longer than any test: a worker that ends before has not waited for it.
-PATIENT = "--shutdown-timeout=600"
-HASTY = "--shutdown-timeout=0.2"
-# With a module that ignores SIGTERM.
-DEAF = {
+# This timeout is longer than any test, so a worker that exits did not wait for it to expire.
+LONG_SHUTDOWN_TIMEOUT = "--shutdown-timeout=600"
+SHORT_SHUTDOWN_TIMEOUT = "--shutdown-timeout=0.2"
+# These settings load a task module that sets SIGTERM to be ignored.
+SIGTERM_IGNORED_SETTINGS = {
     "TASK_MODULES": [*SETTINGS["TASK_MODULES"], "tests.support.tasks.sigterm_ignored"]
 }
 
 
 @pytest.fixture(autouse=True)
-def known():
+def register_tasks():
     with with_worker_tasks():
         yield
 
 
-def assert_given_back(job):
+def assert_released(job):
     values = row(job)
     assert values["status"] == Status.PENDING
     assert (values["attempts"], values["recoveries"], values["errors"]) == (0, 0, [])
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_148_a_running_job_finishes_and_no_other_starts(worker, announcement, number):
+@pytest.mark.parametrize(
+    "signal_number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP]
+)
+def test_running_job_finishes_and_no_other_starts(worker, announcement, signal_number):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
-    process = worker(PATIENT, "--threads=1")
+    process = worker(LONG_SHUTDOWN_TIMEOUT, "--threads=1")
     announcement.wait()
-    process.send(number)
-    # The supervisor says that it stops before its child has heard of it.
-    process.wait_for(f"stopped claiming jobs: {number.name}.")
+    process.send(signal_number)
+    # Wait for the child's message, because the supervisor logs the shutdown before the
+    # child knows about it.
+    process.wait_for(f"stopped claiming jobs: {signal_number.name}.")
     later = tasks.add.dispatch(1, 1).job
     announcement.release()
     assert process.wait() == 0
     assert row(job)["status"] == Status.SUCCEEDED
-    # A child that claimed it before the word reached it has given it back.
+    # If the child claimed the later job before it learned of the shutdown, it has released it.
     assert row(later)["status"] == Status.PENDING
     assert row(later)["attempts"] == 0
     assert f"Job {later.pk} (tests.tasks.add) starts" not in process.output
 
 
-def test_148_an_idle_worker_stops(worker):
-    process = worker(PATIENT, "--processes=2")
+def test_idle_worker_stops(worker):
+    process = worker(LONG_SHUTDOWN_TIMEOUT, "--processes=2")
     eventually(lambda: process.output.count("is ready as worker") == 2)
     process.send(signal.SIGTERM)
     assert process.wait() == 0
     assert "was lost" not in process.output
 
 
-def test_spans_are_exported_though_a_job_outlasts_the_stop(
+def test_spans_are_exported_although_job_outlasts_shutdown(
     worker_process, announcement
 ):
     tasks.announce_then_wait.dispatch(announcement.path)
     modules = [*SETTINGS["TASK_MODULES"], "tests.support.tasks.batched_spans"]
-    process = worker_process(HASTY, settings={"TRACING": True, "TASK_MODULES": modules})
+    process = worker_process(
+        SHORT_SHUTDOWN_TIMEOUT, settings={"TRACING": True, "TASK_MODULES": modules}
+    )
     announcement.wait()
     process.send(signal.SIGTERM)
     assert process.wait() == 0
     assert '"leasequeue.outcome": "released"' in process.output
 
 
-def waits(pid):
-    """Whether the main thread of a process has nothing to do: fifty looks see it at one rest.
+def is_main_thread_idle(pid):
+    """Return whether the process's main thread is idle: no context switch in fifty samples.
 
-    Were it still at work, the test would prove less, but not fail.
+    A false positive would weaken the test, but would not make it fail.
     """
     status = Path(f"/proc/{pid}/task/{pid}/status")
-    looks = set()
+    samples = set()
     for _ in range(50):
         time.sleep(0.02)
-        looks.add(re.search(r"voluntary_ctxt_switches:\s+\d+", status.read_text())[0])
-    return len(looks) == 1
+        samples.add(re.search(r"voluntary_ctxt_switches:\s+\d+", status.read_text())[0])
+    return len(samples) == 1
 
 
-def test_a_signal_that_does_not_interrupt_the_wait_is_heard(worker_process):
-    """As one that comes just before it: here, one that another thread is given."""
+def test_signal_that_does_not_interrupt_the_wait_is_handled(worker_process):
+    """Sending the signal to another thread simulates one that arrives just before the wait."""
     # The check for stalls would wake the supervisor every second.
-    process = worker_process(PATIENT, settings={"STALL_TIMEOUT": None})
+    process = worker_process(LONG_SHUTDOWN_TIMEOUT, settings={"STALL_TIMEOUT": None})
     process.wait_for("is ready as worker")
-    eventually(lambda: waits(process.pid))
+    eventually(lambda: is_main_thread_idle(process.pid))
     threads = {int(name) for name in os.listdir(f"/proc/{process.pid}/task")}
     other = min(threads - {process.pid})
     assert ctypes.CDLL(None).tgkill(process.pid, other, signal.SIGTERM) == 0
@@ -101,18 +106,16 @@ def test_a_signal_that_does_not_interrupt_the_wait_is_heard(worker_process):
     assert process.wait() == 0
 
 
-def test_148_a_worker_stops_whose_children_have_not_started_yet(worker):
-    process = worker(PATIENT)
+def test_worker_stops_before_its_children_have_started(worker):
+    process = worker(LONG_SHUTDOWN_TIMEOUT)
     process.wait_for("Starting the worker")
     process.send(signal.SIGTERM)
     assert process.wait() == 0
 
 
-def test_a_terminals_ctrl_c_reaches_the_children_too_and_kills_none(
-    worker, announcement
-):
+def test_ctrl_c_to_process_group_kills_no_child(worker, announcement):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
-    process = worker(PATIENT)
+    process = worker(LONG_SHUTDOWN_TIMEOUT)
     announcement.wait()
     os.killpg(process.pid, signal.SIGINT)
     process.wait_for("The worker is stopping: SIGINT.")
@@ -122,9 +125,9 @@ def test_a_terminals_ctrl_c_reaches_the_children_too_and_kills_none(
     assert "was lost" not in process.output
 
 
-def test_a_service_manager_may_send_sigterm_to_all_at_once(worker, announcement):
+def test_sigterm_to_process_group_lets_job_finish(worker, announcement):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
-    process = worker(PATIENT)
+    process = worker(LONG_SHUTDOWN_TIMEOUT)
     announcement.wait()
     os.killpg(process.pid, signal.SIGTERM)
     process.wait_for("The worker is stopping: SIGTERM.")
@@ -133,9 +136,9 @@ def test_a_service_manager_may_send_sigterm_to_all_at_once(worker, announcement)
     assert row(job)["status"] == Status.SUCCEEDED
 
 
-def test_the_task_is_told_that_the_worker_stops(worker, announcement):
+def test_task_is_notified_of_shutdown(worker, announcement):
     job = worker_tasks.wait_for_the_stop.dispatch(announcement.path).job
-    process = worker(PATIENT)
+    process = worker(LONG_SHUTDOWN_TIMEOUT)
     announcement.wait()
     process.send(signal.SIGTERM)
     assert announcement.wait() == "stopping"
@@ -145,45 +148,45 @@ def test_the_task_is_told_that_the_worker_stops(worker, announcement):
 
 @pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
 @pytest.mark.parametrize("task", [tasks.announce_then_wait, worker_tasks.say_then_wait])
-def test_what_runs_past_the_timeout_is_given_back_uncounted(
+def test_job_exceeding_shutdown_timeout_is_released_without_using_an_attempt(
     worker, announcement, task, mode
 ):
     job = task.dispatch(announcement.path).job
-    process = worker(HASTY, mode)
+    process = worker(SHORT_SHUTDOWN_TIMEOUT, mode)
     announcement.wait()
     process.send(signal.SIGTERM)
     assert process.wait() == 0
-    assert_given_back(job)
-    told = [(event.kind, event.data.get("why")) for event in job.timeline()]
-    assert told[1:] == [("claimed", None), ("released", "worker_stops")]
+    assert_released(job)
+    events = [(event.kind, event.data.get("why")) for event in job.timeline()]
+    assert events[1:] == [("claimed", None), ("released", "worker_stops")]
 
 
 @pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
-def test_jobs_that_are_to_be_retried_are_left_as_they_are(worker, announcement, mode):
-    """Those that wait for it keep their time; a retry that runs goes back uncounted."""
-    waits = worker_tasks.wait_in_retry.dispatch(announcement.path, 3600).job
-    runs = worker_tasks.wait_in_retry.dispatch(announcement.path).job
-    process = worker(HASTY, mode)
+def test_shutdown_preserves_retry_state(worker, announcement, mode):
+    """A job awaiting a retry keeps its run_at. A running retry is released and uses no attempt."""
+    waiting_job = worker_tasks.wait_in_retry.dispatch(announcement.path, 3600).job
+    running_job = worker_tasks.wait_in_retry.dispatch(announcement.path).job
+    process = worker(SHORT_SHUTDOWN_TIMEOUT, mode)
     announcement.wait()
-    eventually(lambda: row(waits)["attempts"] == 1)
-    before, running = row(waits), row(runs)
+    eventually(lambda: row(waiting_job)["attempts"] == 1)
+    before, running = row(waiting_job), row(running_job)
     assert (running["status"], running["attempts"]) == (Status.RUNNING, 1)
     process.send(signal.SIGTERM)
     assert process.wait() == 0
-    assert row(waits) == before
-    values = row(runs)
+    assert row(waiting_job) == before
+    values = row(running_job)
     assert (values["status"], values["attempts"]) == (Status.PENDING, 1)
     assert (values["recoveries"], values["errors"]) == (0, running["errors"])
 
 
-def test_an_outcome_that_comes_during_the_stop_is_stored(worker, announcement):
+def test_outcome_arriving_during_shutdown_is_stored(worker, announcement):
     kept = tasks.announce_then_wait.dispatch(announcement.path, "kept").job
-    process = worker(PATIENT, "--threads=2")
+    process = worker(LONG_SHUTDOWN_TIMEOUT, "--threads=2")
     announcement.wait()
     other = tasks.announce_then_wait.dispatch(announcement.path, "other").job
     announcement.wait()
     process.send(signal.SIGTERM)
-    # Two signals that are pending at one time are one.
+    # Wait until the first signal is handled, because the OS merges identical pending signals.
     process.wait_for("The worker is stopping")
     announcement.release()
     eventually(lambda: statuses()[Status.SUCCEEDED] == 1)
@@ -194,36 +197,34 @@ def test_an_outcome_that_comes_during_the_stop_is_stored(worker, announcement):
 
 @pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
 @pytest.mark.parametrize("task", [tasks.announce_then_wait, worker_tasks.say_then_wait])
-def test_149_a_second_signal_gives_leases_up_at_once(worker, announcement, task, mode):
+def test_second_signal_releases_jobs_immediately(worker, announcement, task, mode):
     job = task.dispatch(announcement.path).job
-    process = worker(PATIENT, mode)
+    process = worker(LONG_SHUTDOWN_TIMEOUT, mode)
     announcement.wait()
     process.send(signal.SIGINT)
     process.wait_for("stopped claiming jobs: SIGINT.")
     process.send(signal.SIGINT)
     assert process.wait() == 0
-    assert_given_back(job)
+    assert_released(job)
 
 
-def test_a_job_that_holds_the_interpreter_can_not_hold_up_the_stop(
-    worker, announcement
-):
+def test_job_holding_the_gil_cannot_block_shutdown(worker, announcement):
     job = worker_tasks.hold_the_interpreter.dispatch(announcement.path).job
-    process = worker(PATIENT, "--threads=1")
+    process = worker(LONG_SHUTDOWN_TIMEOUT, "--threads=1")
     announcement.wait()
     process.send(signal.SIGTERM)
     process.wait_for("The worker is stopping: SIGTERM.")
     process.send(signal.SIGTERM)
     assert process.wait() == 0
     assert "did not exit in time and was killed" in process.output
-    assert_given_back(job)
+    assert_released(job)
 
 
-def test_sigterm_to_a_child_alone_lets_it_finish_and_another_take_its_seat(
-    worker_process, announcement
-):
+def test_sigterm_to_child_lets_it_finish_and_be_replaced(worker_process, announcement):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
-    process = worker_process(PATIENT, "--threads=1", settings=DEAF)
+    process = worker_process(
+        LONG_SHUTDOWN_TIMEOUT, "--threads=1", settings=SIGTERM_IGNORED_SETTINGS
+    )
     child = int(announcement.wait())
     os.kill(child, signal.SIGTERM)
     announcement.release()
@@ -237,9 +238,11 @@ def test_sigterm_to_a_child_alone_lets_it_finish_and_another_take_its_seat(
     assert "was lost" not in process.output
 
 
-def test_in_process_a_running_job_finishes(worker_process, announcement):
+def test_in_process_worker_finishes_running_job(worker_process, announcement):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
-    process = worker_process(PATIENT, "--in-process", settings=DEAF)
+    process = worker_process(
+        LONG_SHUTDOWN_TIMEOUT, "--in-process", settings=SIGTERM_IGNORED_SETTINGS
+    )
     pid = announcement.wait()
     assert int(pid) == process.pid
     process.send(signal.SIGTERM)

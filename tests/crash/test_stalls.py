@@ -1,4 +1,4 @@
-"""A supervisor replaces a child that has stalled, and no other."""
+"""The supervisor replaces child processes that have stalled, and leaves healthy ones alone."""
 
 import os
 import signal
@@ -16,11 +16,11 @@ from tests.support.tasks import stall_tasks
 from tests.support.workers import with_worker_tasks
 
 SETTINGS = {"TASK_MODULES": ["tests.support.tasks.stall_tasks"], "STALL_TIMEOUT": 3}
-SETTLER, LOOP = "leasequeue-settler", "MainThread"
+SETTLER_THREAD, MAIN_THREAD = "leasequeue-settler", "MainThread"
 
 
 @pytest.fixture(autouse=True)
-def known_tasks():
+def register_tasks():
     with with_worker_tasks(**SETTINGS):
         yield
 
@@ -36,7 +36,7 @@ def worker(worker_process, tmp_path):
 
 @pytest.fixture
 def stall(tmp_path):
-    """Make a thread of the child hang at its next statement."""
+    """Return a function that makes a thread of the child hang at its next SQL statement."""
 
     def request(thread, how=""):
         (tmp_path / "request").write_text(how)
@@ -50,7 +50,7 @@ def wait_for_status(job, status=Status.SUCCEEDED):
     return row(job)
 
 
-def problems():
+def get_health_problems():
     return [problem.kind for problem in health("default", Limits()).problems]
 
 
@@ -60,13 +60,13 @@ def test_stalled_settler_loses_only_the_outcome_it_was_writing(
     running = tasks.announce_then_wait.dispatch(announcement.path).job
     process = worker()
     child = int(announcement.wait())
-    request = stall(SETTLER)
+    request = stall(SETTLER_THREAD)
     in_flight = tasks.add.dispatch(1, 2).job
     eventually(lambda: not request.exists())
     queued = tasks.add.dispatch(3, 4).job
 
     process.wait_for(
-        f"has stalled: no progress in {SETTLER}. The supervisor is replacing"
+        f"has stalled: no progress in {SETTLER_THREAD}. The supervisor is replacing"
     )
     assert wait_for_status(queued)["claims"] == 1
     assert child in process.children()
@@ -79,7 +79,7 @@ def test_stalled_settler_loses_only_the_outcome_it_was_writing(
     assert "stalled" in in_flight.errors[0]["message"]
     assert child not in process.children()
     stacks = process.output.partition("has stalled:")[2]
-    assert stacks.index(f"\n  {SETTLER} (stalled):\n") < stacks.index(
+    assert stacks.index(f"\n  {SETTLER_THREAD} (stalled):\n") < stacks.index(
         "in hang_on_request"
     )
     assert "in announce_then_wait" in stacks
@@ -87,8 +87,8 @@ def test_stalled_settler_loses_only_the_outcome_it_was_writing(
     process.send(signal.SIGTERM)
     assert process.wait() == 0
     assert process.output.count("has stalled:") == 1
-    assert [one.pid for one in Worker.objects.all()] == [child]
-    assert problems() == ["stalled"]
+    assert [worker_row.pid for worker_row in Worker.objects.all()] == [child]
+    assert get_health_problems() == ["stalled"]
 
 
 @pytest.mark.slow
@@ -97,7 +97,7 @@ def test_child_without_file_descriptors_is_replaced(worker, tmp_path):
     process = worker("--shutdown-timeout=1")
     process.wait_for("has stalled: no progress in")
     assert wait_for_status(job)["recoveries"] == 1
-    assert problems() == ["stalled"]
+    assert get_health_problems() == ["stalled"]
 
 
 @pytest.mark.slow
@@ -107,53 +107,55 @@ def test_lost_outcome_counts_as_a_crash_if_the_new_settler_hangs_too(
     queued = tasks.announce_then_wait.dispatch(announcement.path).job
     worker("--shutdown-timeout=5")
     announcement.wait()
-    request = stall(SETTLER)
+    request = stall(SETTLER_THREAD)
     in_flight = tasks.add.dispatch(1, 2).job
     eventually(lambda: not request.exists())
     Queue.objects.pause("default")
-    stall(SETTLER)
+    stall(SETTLER_THREAD)
     announcement.release()
     for job in (in_flight, queued):
         assert wait_for_status(job, Status.PENDING)["recoveries"] == 1
 
 
 @pytest.mark.slow
-def test_running_job_is_spared_once(worker, stall, announcement):
+def test_only_second_stall_counts_as_a_crash_of_the_running_job(
+    worker, stall, announcement
+):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     process = worker("--shutdown-timeout=0")
     first = announcement.wait()
-    stall(LOOP)
+    stall(MAIN_THREAD)
     second = announcement.wait()
     assert second != first
     assert (row(job)["claims"], row(job)["recoveries"]) == (2, 0)
     assert "worker_stalled" in [event.data.get("why") for event in job.timeline()]
 
-    stall(LOOP)
+    stall(MAIN_THREAD)
     assert announcement.wait() not in (first, second)
     announcement.release()
     assert wait_for_status(job)["recoveries"] == 1
-    assert process.output.count(f"no progress in {LOOP}.") == 2
+    assert process.output.count(f"no progress in {MAIN_THREAD}.") == 2
 
 
 @pytest.mark.slow
 def test_child_without_the_gil_is_replaced_unless_a_task_holds_it(worker, stall):
-    # Longer than STALL_TIMEOUT and the supervisor's slack.
+    # Twelve seconds is longer than STALL_TIMEOUT plus the supervisor's tolerance.
     job = stall_tasks.hold_gil.dispatch(12).job
     process = worker()
     assert wait_for_status(job)["claims"] == 1
     assert "has stalled" not in process.output
 
-    stall(SETTLER, "gil")
+    stall(SETTLER_THREAD, "gil")
     job = tasks.add.dispatch(1, 2).job
     assert wait_for_status(job)["recoveries"] == 1
     stacks = process.output.partition("no progress in all threads.")[2]
     assert "in hang_on_request" in stacks
-    assert problems() == ["stalled"]
+    assert get_health_problems() == ["stalled"]
 
 
 @pytest.mark.slow
-def test_stopped_processes_are_not_stalled(worker):
-    """A job of another worker outlasts STALL_TIMEOUT and the slack meanwhile."""
+def test_processes_stopped_by_sigstop_are_not_reported_as_stalled(worker):
+    """They stay stopped while another worker's job outlasts STALL_TIMEOUT plus the tolerance."""
     idle = worker("--queues=other")
     idle.wait_for("is ready as worker")
     [child] = idle.children()
@@ -172,7 +174,7 @@ def test_stopped_processes_are_not_stalled(worker):
 
 @pytest.mark.slow
 def test_drain_gives_up_if_children_keep_stalling(worker, stall):
-    stall(LOOP, "always")
+    stall(MAIN_THREAD, "always")
     process = worker("--drain", STALL_TIMEOUT=1)
     assert process.wait() != 0
     assert process.output.count("has stalled:") == 5
@@ -180,9 +182,9 @@ def test_drain_gives_up_if_children_keep_stalling(worker, stall):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("option", ["--drain", "--stop-after=1"])
-def test_worker_still_ends_by_itself_after_a_stall(worker, stall, option):
+def test_worker_still_exits_automatically_after_a_stall(worker, stall, option):
     job = tasks.add.dispatch(1, 2).job
-    stall(SETTLER)
+    stall(SETTLER_THREAD)
     assert worker(option).wait() == 0
     assert (row(job)["status"], row(job)["recoveries"]) == (Status.SUCCEEDED, 1)
-    assert problems() == ["stalled"]
+    assert get_health_problems() == ["stalled"]

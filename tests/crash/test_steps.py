@@ -1,4 +1,4 @@
-"""Real workers that are killed, stopped or cut off between and inside of steps."""
+"""Real workers that are killed, frozen or disconnected between and during a task's steps."""
 
 import os
 import signal
@@ -14,27 +14,29 @@ from tests.support.processes import freeze, thaw
 from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, end_leases, with_worker_tasks
 
-KINDS = ["take_two_steps", "atake_two_steps"]
+TASK_NAMES = ["take_two_steps", "atake_two_steps"]
 
 
 @pytest.fixture(autouse=True)
-def known():
+def register_tasks():
     with with_worker_tasks():
         yield
 
 
-def dispatch(announcement, kind="take_two_steps"):
-    return getattr(worker_tasks, kind).dispatch(announcement.path).job
+def dispatch(announcement, task_name="take_two_steps"):
+    return getattr(worker_tasks, task_name).dispatch(announcement.path).job
 
 
-def heard(announcement, word):
-    """Wait for that word and no other; return the pid of the process that said it."""
-    pid, said = announcement.wait().split()
-    assert said == word
+def expect_announcement(announcement, word):
+    """Assert that the next announcement is `word`, and return the pid of the process
+    that sent it.
+    """
+    pid, received = announcement.wait().split()
+    assert received == word
     return int(pid)
 
 
-def names():
+def get_step_names():
     return sorted(Step.objects.values_list("name", flat=True))
 
 
@@ -47,28 +49,28 @@ def stop(process):
     assert process.wait() == 0
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("task_name", TASK_NAMES)
 def test_a_child_killed_between_two_steps_resumes_at_the_second(
-    worker, announcement, kind
+    worker, announcement, task_name
 ):
-    job = dispatch(announcement, kind)
+    job = dispatch(announcement, task_name)
     process = worker("--threads=1")
-    killed = heard(announcement, "first")
+    killed = expect_announcement(announcement, "first")
     announcement.release()
-    heard(announcement, "between")
-    assert names() == ["first"]
+    expect_announcement(announcement, "between")
+    assert get_step_names() == ["first"]
     os.kill(killed, signal.SIGKILL)
-    # The first is not called again.
-    other = heard(announcement, "between")
+    # The first step is not run again.
+    other = expect_announcement(announcement, "between")
     assert other != killed
     assert row(job)["recoveries"] == 1
     announcement.release()
-    heard(announcement, "second")
+    expect_announcement(announcement, "second")
     announcement.release()
     eventually(lambda: is_done(job))
     values = row(job)
     assert values["result"] == [["first", killed], ["second", other]]
-    # What it recorded after the death ended the suspicion.
+    # Recording a step after the crash has reset the job's crash count and suspect flag.
     assert (values["recoveries"], values["suspect"]) == (0, 0)
     assert (values["attempts"], values["claims"]) == (1, 2)
     assert announcement.is_silent()
@@ -76,52 +78,52 @@ def test_a_child_killed_between_two_steps_resumes_at_the_second(
 
 
 @pytest.mark.slow
-def test_when_all_are_killed_the_next_worker_resumes_at_the_second(
+def test_next_worker_resumes_at_second_step_after_whole_worker_is_killed(
     worker, announcement
 ):
     job = dispatch(announcement)
     process = worker("--threads=1")
-    killed = heard(announcement, "first")
+    killed = expect_announcement(announcement, "first")
     announcement.release()
-    heard(announcement, "between")
+    expect_announcement(announcement, "between")
     process.kill()
     assert end_leases(Job.objects.all()) == 1
     announcement.release(2)
     assert worker("--drain").wait() == 0
-    other = heard(announcement, "between")
-    assert heard(announcement, "second") == other
+    other = expect_announcement(announcement, "between")
+    assert expect_announcement(announcement, "second") == other
     assert row(job)["result"] == [["first", killed], ["second", other]]
     assert announcement.is_silent()
 
 
-def test_a_step_that_was_cut_short_runs_again(worker, announcement):
-    """What it did is not recorded, so a step itself may run more than once."""
+def test_interrupted_step_runs_again(worker, announcement):
+    """An interrupted step isn't recorded, so a step's code may run more than once."""
     job = dispatch(announcement)
     process = worker("--threads=1")
-    killed = heard(announcement, "first")
+    killed = expect_announcement(announcement, "first")
     os.kill(killed, signal.SIGKILL)
-    other = heard(announcement, "first")
+    other = expect_announcement(announcement, "first")
     announcement.release(3)
-    heard(announcement, "between")
-    heard(announcement, "second")
+    expect_announcement(announcement, "between")
+    expect_announcement(announcement, "second")
     eventually(lambda: is_done(job))
     assert row(job)["result"] == [["first", other], ["second", other]]
     stop(process)
 
 
-def heard_together(announcement):
-    """Wait for what a failing attempt of take_steps_together says; return its pid."""
+def expect_concurrent_announcements(announcement):
+    """Wait for the announcements of a failing attempt of take_steps_together; return its pid."""
     lines = [announcement.wait().split() for _ in range(3)]
     assert {word for _, word in lines} == {"slow", "fails", "stopped"}
     [pid] = {pid for pid, _ in lines}
     return int(pid)
 
 
-def test_a_retry_waits_for_the_steps_beside_the_one_that_failed(worker, announcement):
-    """A coroutine is cancelled; what a thread does is recorded, and not done twice."""
+def test_retry_waits_for_steps_concurrent_with_the_failed_one(worker, announcement):
+    """An async step is cancelled. A step in a thread finishes, is recorded and isn't repeated."""
     job = dispatch(announcement, "take_steps_together")
     process = worker("--threads=1")
-    pid = heard_together(announcement)
+    pid = expect_concurrent_announcements(announcement)
     assert row(job)["status"] == Status.RUNNING
     announcement.release()
     eventually(lambda: is_done(job))
@@ -130,13 +132,13 @@ def test_a_retry_waits_for_the_steps_beside_the_one_that_failed(worker, announce
     stop(process)
 
 
-def test_a_child_killed_while_it_waits_for_the_steps_beside(worker, announcement):
-    """Its failure is not stored, so the same attempt is made again, with all its steps."""
+def test_child_killed_while_waiting_for_concurrent_steps(worker, announcement):
+    """The failure was never stored, so the same attempt is repeated with all of its steps."""
     job = dispatch(announcement, "take_steps_together")
     process = worker("--threads=1")
-    killed = heard_together(announcement)
+    killed = expect_concurrent_announcements(announcement)
     os.kill(killed, signal.SIGKILL)
-    other = heard_together(announcement)
+    other = expect_concurrent_announcements(announcement)
     assert other != killed
     assert (row(job)["attempts"], row(job)["recoveries"]) == (0, 1)
     announcement.release()
@@ -146,47 +148,47 @@ def test_a_child_killed_while_it_waits_for_the_steps_beside(worker, announcement
     stop(process)
 
 
-def test_a_sleeper_records_no_step(worker, announcement):
-    """Stopped inside of a step past its lease, while another run records the same step."""
+def test_worker_with_expired_lease_records_no_step(worker, announcement):
+    """The worker is frozen inside a step while another run takes over and records that step."""
     job = dispatch(announcement)
-    sleeper = worker("--threads=1")
-    slow = heard(announcement, "first")
-    freeze(*sleeper.family())
+    frozen_worker = worker("--threads=1")
+    slow = expect_announcement(announcement, "first")
+    freeze(*frozen_worker.family())
     end_leases(Job.objects.all())
     process = worker("--threads=1")
-    quick = heard(announcement, "first")
+    quick = expect_announcement(announcement, "first")
     announcement.release()
-    heard(announcement, "between")
+    expect_announcement(announcement, "between")
     before = Step.objects.values().get()
     assert before["result"] == ["first", quick]
-    # The sleeper's own step ends now, and can't be recorded; the other goes on to its end.
-    thaw(*sleeper.family())
+    # The frozen worker's step now finishes but can't be recorded. The other run completes the job.
+    thaw(*frozen_worker.family())
     announcement.release(3)
-    sleeper.wait_for("is discarded")
+    frozen_worker.wait_for("is discarded")
     eventually(lambda: is_done(job))
     assert Step.objects.filter(pk=before["id"]).values().get() == before
-    assert names() == ["first", "second"]
+    assert get_step_names() == ["first", "second"]
     assert row(job)["result"] == [["first", quick], ["second", quick]]
     assert slow != quick
     stop(process)
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("task_name", TASK_NAMES)
 def test_a_step_is_recorded_once_the_database_is_back(
-    worker_process, own_server, announcement, kind
+    worker_process, disposable_server, announcement, task_name
 ):
-    server, environment = own_server
-    job = dispatch(announcement, kind)
+    server, environment = disposable_server
+    job = dispatch(announcement, task_name)
     process = worker_process("--threads=1", settings=SETTINGS, env=environment)
-    pid = heard(announcement, "first")
+    pid = expect_announcement(announcement, "first")
     connection.close()
     server.stop_process()
     announcement.release()
     process.wait_for("Cannot store the steps of jobs, retrying")
     assert announcement.is_silent()
     server.revive()
-    heard(announcement, "between")
-    assert names() == ["first"]
+    expect_announcement(announcement, "between")
+    assert get_step_names() == ["first"]
     announcement.release(2)
     eventually(lambda: is_done(job))
     assert row(job)["result"] == [["first", pid], ["second", pid]]

@@ -1,4 +1,4 @@
-"""Jobs that take longer than their task's timeout, in real children."""
+"""Jobs that exceed their task's timeout, in real child processes."""
 
 import contextlib
 import os
@@ -21,8 +21,8 @@ from tests.support.tasks.timeout_tasks import SETTINGS
 from tests.support.time_limits import SlowStatement
 from tests.support.workers import gate, options, statuses
 
-# What can't be stopped by an exception.
-STUBBORN = [
+# Tasks that can't be stopped by raising an exception in them.
+UNINTERRUPTIBLE_TASKS = [
     timeout_tasks.sleep_in_c,
     timeout_tasks.hold_the_interpreter_in_c,
     timeout_tasks.catch_everything,
@@ -30,37 +30,41 @@ STUBBORN = [
     timeout_tasks.ignore_the_cancel,
     timeout_tasks.block_the_event_loop,
 ]
-# A busy machine may take long to deliver the exception.
-PATIENT = {"LEASEQUEUE_TEST_GRACE": f"{2 * DEADLINE}"}
+# Use a long grace period before the kill, because a busy machine may be slow to deliver
+# the exception.
+LONG_GRACE_ENV = {"LEASEQUEUE_TEST_GRACE": f"{2 * DEADLINE}"}
 
 
 @pytest.fixture(autouse=True)
-def known(settings):
+def register_tasks(settings):
     settings.LEASEQUEUE = SETTINGS
 
 
 @pytest.fixture
 def worker(worker_process):
-    """Start a real worker that knows the tasks of tests.support.tasks.timeout_tasks."""
-    return lambda *arguments, **more: worker_process(
-        *arguments, settings=SETTINGS, **more
+    """Return a function that starts a real worker with tests.support.tasks.timeout_tasks loaded."""
+    return lambda *arguments, **kwargs: worker_process(
+        *arguments, settings=SETTINGS, **kwargs
     )
 
 
 @pytest.fixture
 def supervise(monkeypatch):
-    """Run a supervisor of real children in a thread, with almost no grace; a context."""
+    """Return a context manager that runs a supervisor in a thread, with a very short grace period.
+
+    The supervisor's children are real processes.
+    """
     monkeypatch.setattr(killed_runs, "GRACE", 0.2)
     monkeypatch.setattr(os, "environ", worker_environment(SETTINGS))
 
     class Supervised:
-        def __init__(self, **given):
+        def __init__(self, **overrides):
             self.progress = DrainProgress()
-            self.worker = Supervisor(options(**given), self.progress)
+            self.worker = Supervisor(options(**overrides), self.progress)
 
     @contextlib.contextmanager
-    def run(**given):
-        supervised = Supervised(**given)
+    def run(**overrides):
+        supervised = Supervised(**overrides)
         with in_thread(supervised.worker.run) as supervised.thread:
             try:
                 yield supervised
@@ -70,7 +74,7 @@ def supervise(monkeypatch):
     return run
 
 
-def pid_of(line):
+def parse_started_pid(line):
     pid, word = line.split()
     assert word == "started"
     return int(pid)
@@ -86,18 +90,20 @@ def assert_timed_out(job, *, attempts=1):
     return values
 
 
-def assert_done(job):
+def wait_until_succeeded(job):
     eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
 
 
 def test_an_interrupted_child_is_replaced_while_its_other_job_finishes(
     worker, announcement, tmp_path
 ):
-    with gate(tmp_path) as shut:
-        long = worker_tasks.pass_gate.dispatch(shut.path, "long").job
+    with gate(tmp_path) as closed_gate:
+        long = worker_tasks.pass_gate.dispatch(closed_gate.path, "long").job
         job = timeout_tasks.loop.dispatch(announcement.path).job
-        process = worker("--threads=2", "--shutdown-timeout=0", "--drain", env=PATIENT)
-        child = pid_of(announcement.wait())
+        process = worker(
+            "--threads=2", "--shutdown-timeout=0", "--drain", env=LONG_GRACE_ENV
+        )
+        child = parse_started_pid(announcement.wait())
         values = assert_timed_out(job)
         assert (
             "tests/support/tasks/timeout_tasks.py" in values["errors"][0]["traceback"]
@@ -106,10 +112,10 @@ def test_an_interrupted_child_is_replaced_while_its_other_job_finishes(
         after = tasks.announce_then_wait.dispatch(announcement.path).job
         assert int(announcement.wait()) != child
         announcement.release()
-        assert_done(after)
-        shut.open()
+        wait_until_succeeded(after)
+        closed_gate.open()
         assert process.wait() == 1
-        assert shut.runs() == [(str(child), "long")]
+        assert closed_gate.runs() == [(str(child), "long")]
     assert (row(long)["status"], row(long)["claims"]) == (Status.SUCCEEDED, 1)
     assert "Drained: 2 succeeded, 1 failed." in process.output
     assert "was killed" not in process.output
@@ -118,53 +124,53 @@ def test_an_interrupted_child_is_replaced_while_its_other_job_finishes(
 
 @pytest.mark.slow
 def test_stop_after_counts_across_an_interrupted_child(worker, announcement, tmp_path):
-    with gate(tmp_path) as shut:
-        worker_tasks.pass_gate.dispatch(shut.path, "long")
+    with gate(tmp_path) as closed_gate:
+        worker_tasks.pass_gate.dispatch(closed_gate.path, "long")
         job = timeout_tasks.loop.dispatch(announcement.path).job
         for _ in range(3):
             tasks.add.dispatch(1, 1)
-        process = worker("--threads=2", "--stop-after=3", env=PATIENT)
+        process = worker("--threads=2", "--stop-after=3", env=LONG_GRACE_ENV)
         assert_timed_out(job)
-        shut.open()
+        closed_gate.open()
         process.wait()
     assert statuses() == {Status.SUCCEEDED: 2, Status.FAILED: 1, Status.PENDING: 2}
 
 
-def test_a_child_goes_on_after_a_cancelled_coroutine(worker, announcement):
+def test_child_is_kept_after_a_coroutine_times_out(worker, announcement):
     job = timeout_tasks.wait.dispatch(announcement.path).job
-    process = worker("--threads=1", "--async-tasks=1", env=PATIENT)
-    child = pid_of(announcement.wait())
+    process = worker("--threads=1", "--async-tasks=1", env=LONG_GRACE_ENV)
+    child = parse_started_pid(announcement.wait())
     values = assert_timed_out(job)
     assert "tests/support/tasks/timeout_tasks.py" in values["errors"][0]["traceback"]
     assert "killed" not in values["errors"][0]["message"]
     after = tasks.announce_then_wait.dispatch(announcement.path).job
     assert int(announcement.wait()) == child
     announcement.release()
-    assert_done(after)
+    wait_until_succeeded(after)
     process.send(signal.SIGTERM)
     assert process.wait() == 0
     assert "was killed" not in process.output
 
 
-@pytest.mark.parametrize("task", STUBBORN, ids=lambda task: task.__name__)
-def test_case_092_what_goes_on_is_killed_and_its_slot_is_free_again(
+@pytest.mark.parametrize("task", UNINTERRUPTIBLE_TASKS, ids=lambda task: task.__name__)
+def test_uninterruptible_task_is_killed_and_worker_continues(
     supervise, announcement, task
 ):
     job = task.dispatch(announcement.path).job
     with supervise(threads=1, async_tasks=1) as supervised:
-        child = pid_of(announcement.wait())
+        child = parse_started_pid(announcement.wait())
         values = assert_timed_out(job)
         assert "its process was killed after" in values["errors"][0]["message"]
         after = tasks.announce_then_wait.dispatch(announcement.path).job
         assert int(announcement.wait()) != child
         announcement.release()
-        assert_done(after)
+        wait_until_succeeded(after)
         eventually(lambda: supervised.progress.counts == {"failed": 1, "succeeded": 1})
     assert row(job)["claims"] == 1
 
 
-def test_the_limit_of_a_dispatch_is_enforced_by_a_kill(supervise, announcement):
-    """The task has no limit of its own, and waits in C."""
+def test_timeout_set_at_dispatch_is_enforced_by_a_kill(supervise, announcement):
+    """The task itself declares no timeout, and blocks in C code."""
     limited = tasks.announce_then_wait.using(timeout=timeout_tasks.TIMEOUT)
     job = limited.dispatch(announcement.path).job
     with supervise(threads=1):
@@ -172,19 +178,19 @@ def test_the_limit_of_a_dispatch_is_enforced_by_a_kill(supervise, announcement):
     assert "its process was killed after" in values["errors"][0]["message"]
 
 
-def test_attempts_that_are_killed_are_retried_while_some_are_left(
-    supervise, announcement
-):
+def test_killed_attempt_is_retried_while_attempts_remain(supervise, announcement):
     job = timeout_tasks.sleep_twice.dispatch(announcement.path).job
     with supervise(threads=1) as supervised:
-        assert pid_of(announcement.wait()) != pid_of(announcement.wait())
+        assert parse_started_pid(announcement.wait()) != parse_started_pid(
+            announcement.wait()
+        )
         assert_timed_out(job, attempts=2)
         eventually(
             lambda: supervised.progress.counts == {"to be retried": 1, "failed": 1}
         )
 
 
-def test_on_timeout_fail_leaves_no_attempt(supervise, announcement):
+def test_on_timeout_fail_prevents_retry(supervise, announcement):
     job = timeout_tasks.sleep_once.dispatch(announcement.path).job
     with supervise(threads=1):
         assert_timed_out(job)
@@ -192,29 +198,29 @@ def test_on_timeout_fail_leaves_no_attempt(supervise, announcement):
 
 
 def test_the_kill_waits_for_the_other_jobs_of_the_child(worker, announcement, tmp_path):
-    with gate(tmp_path) as shut:
-        long = worker_tasks.pass_gate.dispatch(shut.path, "long").job
+    with gate(tmp_path) as closed_gate:
+        long = worker_tasks.pass_gate.dispatch(closed_gate.path, "long").job
         job = timeout_tasks.sleep_in_c.dispatch(announcement.path).job
         worker("--threads=2", "--shutdown-timeout=0")
-        child = pid_of(announcement.wait())
+        child = parse_started_pid(announcement.wait())
         usual_kill = clock.now() + timeout_tasks.TIMEOUT + killed_runs.GRACE
         eventually(lambda: clock.now() > usual_kill)
-        assert_done(tasks.add.dispatch(1, 1).job)
-        # So no retry can start beside the first run.
+        wait_until_succeeded(tasks.add.dispatch(1, 1).job)
+        # The job stays running until the kill, so a retry can't overlap with the first run.
         assert row(job)["status"] == Status.RUNNING
-        shut.open()
+        closed_gate.open()
         values = assert_timed_out(job)
         assert "its process was killed after" in values["errors"][0]["message"]
-        assert shut.runs() == [(str(child), "long")]
+        assert closed_gate.runs() == [(str(child), "long")]
     assert (row(long)["status"], row(long)["claims"]) == (Status.SUCCEEDED, 1)
 
 
 @pytest.mark.slow
-def test_a_run_whose_kill_was_postponed_has_timed_out_at_a_stop(
+def test_run_with_postponed_kill_counts_as_timed_out_at_shutdown(
     worker, announcement, tmp_path
 ):
-    with gate(tmp_path) as shut:
-        long = worker_tasks.pass_gate.dispatch(shut.path, "long").job
+    with gate(tmp_path) as closed_gate:
+        long = worker_tasks.pass_gate.dispatch(closed_gate.path, "long").job
         job = timeout_tasks.sleep_once.dispatch(announcement.path).job
         process = worker("--threads=2", "--shutdown-timeout=0")
         announcement.wait()
@@ -229,7 +235,7 @@ def test_a_run_whose_kill_was_postponed_has_timed_out_at_a_stop(
 
 @pytest.mark.slow
 def test_a_killed_child_leaves_no_statement_running(worker, announcement):
-    """The interpreter is held, so the child can't cancel the statement itself."""
+    """The task holds the GIL, so the child can't cancel the statement itself."""
     if connection.vendor == "sqlite":
         pytest.skip("a statement of SQLite ends with its process")
     task = timeout_tasks.update_effects_beside_a_held_interpreter
@@ -242,8 +248,10 @@ def test_a_killed_child_leaves_no_statement_running(worker, announcement):
         eventually(lambda: not slow.is_running())
 
 
-def test_siblings_of_a_killed_child_run_again_uncounted(worker, announcement):
-    """In the same child, a thread and a coroutine; and with the grace as it is."""
+def test_other_jobs_of_killed_child_run_again_without_using_an_attempt(
+    worker, announcement
+):
+    """The child also runs a sync and an async job. This test uses the default grace period."""
     siblings = [
         tasks.announce_then_wait.dispatch(announcement.path, "sibling").job,
         worker_tasks.say_then_wait.dispatch(announcement.path, "sibling").job,
@@ -252,8 +260,8 @@ def test_siblings_of_a_killed_child_run_again_uncounted(worker, announcement):
     before = {announcement.wait() for _ in siblings}
     assert len(before) == 1
     job = timeout_tasks.hold_the_interpreter_in_c.dispatch(announcement.path).job
-    pid_of(announcement.wait())
-    # None of them has done anything wrong, so they are back at once.
+    parse_started_pid(announcement.wait())
+    # The other jobs didn't cause the kill, so they restart immediately.
     after = {announcement.wait() for _ in siblings}
     assert len(after) == 1
     assert after != before
@@ -263,10 +271,10 @@ def test_siblings_of_a_killed_child_run_again_uncounted(worker, announcement):
         assert (values["status"], values["claims"]) == (Status.RUNNING, 2)
         assert (values["attempts"], values["recoveries"]) == (0, 0)
         assert values["errors"] == []
-        told = [event.data.get("why") for event in sibling.timeline()]
-        assert "neighbour_timeout" in told
+        reasons = [event.data.get("why") for event in sibling.timeline()]
+        assert "neighbour_timeout" in reasons
     announcement.release()
-    assert_done(siblings[0])
+    wait_until_succeeded(siblings[0])
     assert row(siblings[0])["attempts"] == 1
     assert f"Released, to be run again: jobs {siblings[0].id}" in process.output
     assert (
@@ -275,19 +283,19 @@ def test_siblings_of_a_killed_child_run_again_uncounted(worker, announcement):
     assert "was lost" not in process.output
 
 
-def test_other_children_notice_nothing(supervise, announcement):
+def test_other_children_are_unaffected_by_the_kill(supervise, announcement):
     job = timeout_tasks.sleep_in_c.dispatch(announcement.path).job
     with supervise(processes=2, threads=1):
-        pid_of(announcement.wait())
+        parse_started_pid(announcement.wait())
         other = tasks.announce_then_wait.dispatch(announcement.path).job
         announcement.wait()
         assert_timed_out(job)
         assert (row(other)["status"], row(other)["claims"]) == (Status.RUNNING, 1)
         announcement.release()
-        assert_done(other)
+        wait_until_succeeded(other)
 
 
-def test_a_drain_fails_with_a_job_that_was_killed(worker, announcement):
+def test_drain_exits_with_error_if_a_job_was_killed(worker, announcement):
     timeout_tasks.sleep_in_c.dispatch(announcement.path)
     good = tasks.add.dispatch(1, 1).job
     process = worker("--drain", "--threads=1")
@@ -296,19 +304,21 @@ def test_a_drain_fails_with_a_job_that_was_killed(worker, announcement):
     assert "Drained: 1 succeeded, 1 failed." in process.output
 
 
-def test_a_child_calls_what_follows_a_run_that_was_killed_with_another(
+def test_child_runs_callbacks_of_a_job_whose_process_was_killed(
     supervise, announcement
 ):
-    """The supervisor stores its outcome; a drain does not end before the call."""
+    """The supervisor stores the outcome, and a drain doesn't exit before the callback has run."""
     timeout_tasks.sleep_twice_and_tell.dispatch(announcement.path)
     with supervise(threads=1, drain=True) as supervised:
         supervised.thread.result()
-    said = [announcement.wait().split() for _ in range(4)]
-    assert [word for _, word in said].count("started") == 2
-    told = [status for status, word in said if word == "JobTimeout"]
-    # By the first call the second run may have begun.
-    assert told[0] in {Status.PENDING, Status.RUNNING}
-    assert told[1:] == [Status.FAILED]
+    announcements = [announcement.wait().split() for _ in range(4)]
+    assert [word for _, word in announcements].count("started") == 2
+    callback_statuses = [
+        status for status, word in announcements if word == "JobTimeout"
+    ]
+    # The second run may already have started when the first callback is called.
+    assert callback_statuses[0] in {Status.PENDING, Status.RUNNING}
+    assert callback_statuses[1:] == [Status.FAILED]
     assert announcement.is_silent()
 
 

@@ -1,4 +1,4 @@
-"""Real workers, and a task whose transaction lasts longer than its lease."""
+"""Real workers running a task whose transaction lasts longer than its lease."""
 
 import signal
 
@@ -14,13 +14,13 @@ from tests.support.workers import SETTINGS, with_worker_tasks
 
 
 @pytest.fixture(autouse=True)
-def known():
+def register_tasks():
     with with_worker_tasks():
         yield
 
 
-def test_a_job_that_locks_itself_past_its_lease_runs_once(worker_process, announcement):
-    """A second worker, with nothing else to do, waits for the lease to end."""
+def test_job_locking_its_own_row_past_its_lease_runs_once(worker_process, announcement):
+    """A second, idle worker is ready to recover the job as soon as the lease expires."""
     short = {**SETTINGS, "LEASE": 2, "SAFETY_BUFFER": 0.1}
     workers = [worker_process("--processes=1", settings=short) for _ in range(2)]
     for worker in workers:

@@ -1,7 +1,8 @@
-"""docs/tutorial.md, followed literally: its files and its commands, in an empty folder.
+"""Follow docs/tutorial.md literally in an empty directory, using its files and commands.
 
-The virtual environment is new, and has nothing but what the page installs; what that needs
-(Django and so on) is taken from the one that runs the tests, so that no network is asked.
+The virtual environment is new and contains only what the tutorial installs.
+Dependencies such as Django are borrowed from the test environment, so that no network
+access is needed.
 """
 
 import contextlib
@@ -28,23 +29,24 @@ pytestmark = pytest.mark.skipif(
     settings.DATABASE != "sqlite", reason="Its project is on SQLite"
 )
 PAGE = (ROOT / "docs/tutorial.md").read_text()
-# What goes on until it is stopped, in a terminal of its own.
-ENDLESS = re.compile(r"manage\.py (runjobs|runserver)$")
-# Nothing is to be had from elsewhere.
+# Matches the commands that run until they are stopped, each in a separate terminal.
+LONG_RUNNING_COMMAND_RE = re.compile(r"manage\.py (runjobs|runserver)$")
+# These options prevent pip from downloading anything.
 PIP = "pip install --no-index --no-build-isolation"
 ACTIVATE = ". .venv/bin/activate"
 
 
-class Reader:
-    """A reader who does what the page says. `folder`: where the terminals are."""
+class TutorialReader:
+    """A simulated reader who follows the tutorial. `directory` is the working directory."""
 
-    def __init__(self, folder, port):
-        self.folder, self.port = folder, port
+    def __init__(self, directory, port):
+        self.directory, self.port = directory, port
         self.environment = {
             key: value
             for key, value in os.environ.items()
             if not re.search("DJANGO|PYTHON|VIRTUAL_ENV|COVERAGE|LEASEQUEUE", key)
-            or key == "PYTHONPYCACHEPREFIX"  # or Django would be compiled once more
+            # Keep the bytecode cache, or Django would be compiled again.
+            or key == "PYTHONPYCACHEPREFIX"
         }
         self.environment |= {
             "PIP_NO_COMPILE": "1",
@@ -53,30 +55,33 @@ class Reader:
         self.environment["PATH"] = os.pathsep.join(
             [str(Path(sys.executable).parent), self.environment["PATH"]]
         )
-        self.setup = ""  # what the first terminal remembers
+        # Commands that set the first terminal's shell state, replayed before each command.
+        self.setup = ""
         self.running = {}
 
     def follow(self):
-        """Do the whole page, and leave what is endless running."""
+        """Carry out the whole tutorial, and leave the long-running commands running."""
         for language, block in re.findall(r"^```(\w+)\n(.*?)^```$", PAGE, re.M | re.S):
-            {"python": self.write, "console": self.type}[language](block)
+            {"python": self.write, "console": self.run_console_block}[language](block)
 
     def write(self, block):
-        """Put a block into the file that its first line names."""
+        """Write a code block to the file named in its first line."""
         first, _, code = block.partition("\n")
         name, _, where = first.removeprefix("# ").partition(", ")
         mode = "a" if where == "at the end" else "w"
         assert where in ("", "at the end", "all of it")
-        with (self.folder / name).open(mode) as file:
+        with (self.directory / name).open(mode) as file:
             file.write(code)
 
-    def type(self, block):
-        """Type the commands of a block, and see that they print what stands below each."""
+    def run_console_block(self, block):
+        """Run the commands of a console block, and check that each prints the output
+        shown below it.
+        """
         for part in block.removeprefix("$ ").split("\n$ "):
             command, *expected = part.strip().splitlines()
             command = command.replace("~/django_leasequeue", str(ROOT))
             command = command.replace("pip install", PIP)
-            if ENDLESS.search(command):
+            if LONG_RUNNING_COMMAND_RE.search(command):
                 self.start(command)
                 continue
             printed = self.run(command)
@@ -85,14 +90,14 @@ class Reader:
 
     def run(self, command):
         if command.startswith("cd "):
-            self.folder /= command.removeprefix("cd ")
+            self.directory /= command.removeprefix("cd ")
             return ""
         if command == ACTIVATE or command.startswith("export "):
             self.setup += f"{command}\n"
             return ""
-        done = subprocess.run(
+        result = subprocess.run(
             ["bash", "-ec", self.setup + command],
-            cwd=self.folder,
+            cwd=self.directory,
             env=self.environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -100,24 +105,24 @@ class Reader:
             text=True,
             timeout=3 * DEADLINE,
         )
-        assert done.returncode == 0, f"$ {command}\n{done.stdout}"
+        assert result.returncode == 0, f"$ {command}\n{result.stdout}"
         if command.endswith("-m venv .venv"):
-            self.lend_packages()
-        return done.stdout
+            self.link_test_site_packages()
+        return result.stdout
 
-    def lend_packages(self):
-        [site] = (self.folder / ".venv/lib").glob("python*/site-packages")
+    def link_test_site_packages(self):
+        [site] = (self.directory / ".venv/lib").glob("python*/site-packages")
         (site / "lent.pth").write_text(sysconfig.get_path("purelib"))
 
     def start(self, command):
-        """Start what is endless, and wait until it has done what the page tells of it."""
+        """Start a long-running command, and wait until it has done what the tutorial describes."""
         if command.endswith("runserver"):
             command += f" {self.port} --noreload"
-        log = self.folder / f"{command.split()[2]}.log"
+        log = self.directory / f"{command.split()[2]}.log"
         with log.open("wb") as file:
             process = subprocess.Popen(
                 ["bash", "-c", f"{ACTIVATE}\nexec {command}"],
-                cwd=self.folder,
+                cwd=self.directory,
                 env=self.environment,
                 stdin=subprocess.DEVNULL,
                 stdout=file,
@@ -131,15 +136,15 @@ class Reader:
             self.browse()
 
     def browse(self):
-        """Open the addresses of the page; return nothing, since all is asserted."""
+        """Open the tutorial's URLs, and assert that the pages show what it describes."""
         hello, jobs = (
-            address.replace(":8000", f":{self.port}")
-            for address in re.findall(r"<(http://127\S+)>", PAGE)
+            url.replace(":8000", f":{self.port}")
+            for url in re.findall(r"<(http://127\S+)>", PAGE)
         )
         browser = build_opener(HTTPCookieProcessor(jar := CookieJar()))
 
-        def get(address, data=None):
-            with browser.open(address, data, timeout=DEADLINE) as response:
+        def get(url, data=None):
+            with browser.open(url, data, timeout=DEADLINE) as response:
                 return response.geturl(), response.read().decode()
 
         def is_up():
@@ -167,7 +172,7 @@ class Reader:
 
 @pytest.fixture
 def reader(tmp_path):
-    reader = Reader(tmp_path, free_port())
+    reader = TutorialReader(tmp_path, free_port())
     yield reader
     for process, _ in reader.running.values():
         with contextlib.suppress(ProcessLookupError):

@@ -6,7 +6,7 @@ from django.contrib.contenttypes.models import ContentType
 from django.core.management import call_command, get_commands
 from django.db import connections
 
-from tests.management.commands.flush import filled
+from tests.management.commands.flush import get_nonempty_tables
 from tests.models import Effect
 from tests.tasks import add
 
@@ -24,11 +24,11 @@ def test_flush_keeps_only_rows_created_by_migrate(alias):
     user = User.objects.using(alias).create(username="ann")
     user.user_permissions.set(Permission.objects.using(alias).all()[:1])
     assert {"leasequeue_job", "tests_effect", "auth_user"} < set(
-        filled(connections[alias])
+        get_nonempty_tables(connections[alias])
     )
 
     call_command("flush", interactive=False, verbosity=0, database=alias)
-    assert filled(connections[alias]) == []
+    assert get_nonempty_tables(connections[alias]) == []
     assert kept == [
         set(model.objects.using(alias).values_list("pk", flat=True))
         for model in (Permission, ContentType)

@@ -47,12 +47,12 @@ def open_listening_session(idle_seconds=600):
         yield db.Listener("default", Job._meta.db_table, idle_seconds)
 
 
-def count_notifications(line):
+def count_notifications(session):
     """Return the number of new notifications from the transactions committed so far."""
     # Run a query first: notifications arrive in commit order, before the result of any
     # later statement.
-    line.check()
-    return line.hear()
+    session.check()
+    return session.hear()
 
 
 # --- The triggers

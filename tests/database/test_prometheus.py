@@ -25,10 +25,10 @@ MONITORING_PAGE = (ROOT / "docs/monitoring.md").read_text()
 ALERTS = (ROOT / "docs/monitoring/alerts.yml").read_text()
 DASHBOARD = (ROOT / "docs/monitoring/grafana.json").read_text()
 TOKEN = "t" * 16
-PROMETHEUS_ACCEPT_HEADER = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,*/*;q=0.1"
+ACCEPT_VALUE = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,*/*;q=0.1"
 
 
-def scrape(accept=PROMETHEUS_ACCEPT_HEADER, url="/", token=TOKEN):
+def scrape(accept=ACCEPT_VALUE, url="/", token=TOKEN):
     headers = {"Accept": accept, "Authorization": f"Bearer {token}"}
     return MetricsView.as_view(token=TOKEN)(RequestFactory().get(url, headers=headers))
 

@@ -316,8 +316,8 @@ def test_combined_querysets_are_rejected(method):
     jobs = Job.objects.group("a").union(Job.objects.group("b"))
     call = getattr(jobs, method)
     call = async_to_sync(call) if method == "await_all" else call
-    message = r"created by union\(\). Build the queryset with filter\(\) .* with pk__in"
-    with pytest.raises(TypeError, match=message):
+    msg = r"created by union\(\). Build the queryset with filter\(\) .* with pk__in"
+    with pytest.raises(TypeError, match=msg):
         call()
     assert set(Job.objects.pending()) == {job}
 

@@ -50,7 +50,7 @@ class Comparison:
         if call_.operation == "claim":
             call_ = call("claim", **call_.arguments, started=real)
         expected = self.model.apply(call_)
-        if not results_agree(call_, real, expected, self.model):
+        if not agrees(call_, real, expected, self.model):
             raise AssertionError(f"{call_} answers {real}, and the model {expected}.")
         return expected
 
@@ -66,15 +66,13 @@ class Comparison:
                 self.apply(call("why", job=name))
 
 
-def results_agree(call_, real, expected, model, in_transaction=False):
+def agrees(call_, real, expected, model, in_transaction=False):
     """Return whether the docs allow the `real` result where the model returns `expected`."""
     if real == expected:
         return True
     if call_.operation == "atomic":
         results = zip(call_.arguments["calls"], real, expected, strict=True)
-        return all(
-            results_agree(*triple, model, in_transaction=True) for triple in results
-        )
+        return all(agrees(*triple, model, in_transaction=True) for triple in results)
     if call_.operation in ("dispatch_many", "chain"):
         # If a call has several invalid specs, the error for any of them may be raised.
         return real in _VALIDATION_ERRORS and expected in _VALIDATION_ERRORS

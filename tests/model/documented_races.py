@@ -325,7 +325,7 @@ class Replay:
             running = {job.name for job in self.jobs if job.status == "running"}
             if running & set(jobs) and self.should_defer_write():
                 late = running & set(jobs)
-        immediate = [one for one in jobs if one not in late]
+        immediate = [job_name for job_name in jobs if job_name not in late]
         result = self.model.apply(call(operation, jobs=immediate, **arguments))
         if late:
             self.deferred += [(name, _cancel) for name in late]

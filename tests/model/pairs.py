@@ -21,8 +21,8 @@ from django_leasequeue.models import Job
 from tests.model.comparison import (
     SECONDS_PER_STEP,
     Comparison,
+    agrees,
     describe_differences,
-    results_agree,
 )
 from tests.model.documented_races import DEADLOCK, allowed_end_states, possible_races
 from tests.model.driver import WORKER_NAME, Driver, get_model_rows
@@ -272,7 +272,7 @@ def _perform(driver, call_):
 def _results_or_deadlocks_agree(call_, real, expected, model):
     if DEADLOCK in (real, expected):
         return real == expected
-    return results_agree(call_, real, expected, model)
+    return agrees(call_, real, expected, model)
 
 
 def _abbreviate_sql(statement):

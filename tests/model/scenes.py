@@ -211,9 +211,12 @@ def _followers():
             yield f"{kind}-read-{name}", Scenario(running, competing_call, read)
         for outcome in ("Succeeded", "Failed"):
             unchecked = [first, follower, *claim_and_settle(1, outcome)]
-            for verb, job in product(("retry", "remove", "cancel"), (1, 2)):
-                name = f"{kind}-{outcome.lower()}-{verb}_{job}-check"
-                yield name, Scenario(unchecked, call(verb, jobs=[job]), CHECK_FOLLOWERS)
+            for operation, job in product(("retry", "remove", "cancel"), (1, 2)):
+                name = f"{kind}-{outcome.lower()}-{operation}_{job}-check"
+                yield (
+                    name,
+                    Scenario(unchecked, call(operation, jobs=[job]), CHECK_FOLLOWERS),
+                )
     for name, wait in {"after": ["g"], "after_group": "g"}.items():
         unchecked = [
             dispatch(1, group="g"),
@@ -316,7 +319,7 @@ def _all_scenarios():
         for name, scenario in family():
             name = f"{family.__name__.strip('_')}-{name}"
             yield name, scenario
-            if scenario.first.verb not in {*WORKER_WEIGHTS, "atomic"}:
+            if scenario.first.operation not in {*WORKER_WEIGHTS, "atomic"}:
                 yield f"{name}-atomic", scenario._replace(first=atomic(scenario.first))
 
 

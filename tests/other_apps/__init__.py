@@ -1,1 +1,1 @@
-"""A project with the queue and other apps that patch the ORM. See test_other_apps.py."""
+"""A project that combines the queue with apps that patch the ORM. See test_other_apps.py."""

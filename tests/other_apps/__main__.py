@@ -1,4 +1,4 @@
-"""Use the project: the arguments name the functions to call."""
+"""Exercise the project. Each command line argument names a function to call."""
 
 import contextlib
 import io
@@ -15,26 +15,29 @@ from django.test import Client
 from tests.support.helpers import DEADLINE, eventually
 
 
-def logged_in():
+def get_logged_in_client():
     client = Client()
     client.force_login(get_user_model().objects.get())
     return client
 
 
 def set_up():
-    # In two steps, since the app without migrations has foreign keys to those with.
+    # Migrate in two steps, because the app without migrations has foreign keys to apps
+    # that have them.
     call_command("migrate", verbosity=0)
     call_command("migrate", run_syncdb=True, verbosity=0)
     if settings.HAS_PGHISTORY:
         call_command("pgtrigger", "install")
     call_command("makemigrations", "leasequeue", check=True, verbosity=0)
-    found = checks.run_checks(databases=["default"])
-    ids = [one.id for one in found if one.id.startswith("leasequeue")]
-    assert ids == ["leasequeue.W303"]  # the project doesn't exclude jobs from auditlog
+    messages = checks.run_checks(databases=["default"])
+    ids = [message.id for message in messages if message.id.startswith("leasequeue")]
+    # This warning is expected because the project doesn't exclude jobs from auditlog.
+    assert ids == ["leasequeue.W303"]
     get_user_model().objects.create_superuser("root")
 
 
 def alone():
+    """Run the tour of the package's features while no worker is running."""
     from tests.support import tour
 
     with contextlib.ExitStack() as stack:
@@ -44,22 +47,23 @@ def alone():
 
             stack.enter_context(pghistory.context(user="root"))
             stack.enter_context(pgtrigger.ignore("other_apps.Order:kept"))
-        tour.take(logged_in())
+        tour.take(get_logged_in_client())
 
 
 def beside_a_worker():
+    """Dispatch jobs for a running worker, and check that no query returns stale rows."""
     from django_leasequeue.models import Job, Queue, Worker
     from tests.other_apps.models import Order
     from tests.other_apps.tasks import tick
 
-    client = logged_in()
+    client = get_logged_in_client()
     Queue.objects.pause("default")
-    answers = []
+    responses = []
     for _ in range(2):
         connection.close()
-        answers.append(client.post("/order/").json())
-    # Read before the worker changes the rows, so that a cache would keep the results.
-    jobs = Job.objects.filter(pk__in=[answer["job"] for answer in answers])
+        responses.append(client.post("/order/").json())
+    # Read the jobs before the worker changes them, so that an ORM cache would store stale results.
+    jobs = Job.objects.filter(pk__in=[response["job"] for response in responses])
     assert [job.status for job in jobs.all()] == ["pending", "pending"]
     first = jobs.first()
     first.refresh_from_db()
@@ -68,7 +72,7 @@ def beside_a_worker():
     assert jobs.wait(DEADLINE)["succeeded"] == 2
     assert [job.status for job in jobs.all()] == ["succeeded", "succeeded"]
 
-    order = Order.objects.get(pk=answers[0]["order"])
+    order = Order.objects.get(pk=responses[0]["order"])
     assert order.state == order.history.latest().state == "shipped"
     if settings.HAS_PGHISTORY:
         event = order.events.get(state="shipped")

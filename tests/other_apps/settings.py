@@ -1,7 +1,8 @@
-"""Settings of the project.
+"""Settings for the project with other apps. They read two environment variables:
 
-LEASEQUEUE_TEST_CACHE   cachalot or cacheops
-LEASEQUEUE_TEST_FOLDER  for the cache that all processes share
+- LEASEQUEUE_TEST_CACHE: the ORM cache to install, "cachalot" or "cacheops".
+- LEASEQUEUE_TEST_FOLDER: the directory of the file-based cache that all processes
+  share.
 """
 
 import os
@@ -18,7 +19,7 @@ LEASEQUEUE = {"TASK_MODULES": ["tests.support.tour"]}
 HAS_PGHISTORY = usual.DATABASE == "postgres"
 
 INSTALLED_APPS = [
-    # Before the queue, so that its ready() reads its settings first.
+    # The cache app comes before django_leasequeue, so that its ready() reads its settings first.
     os.environ["LEASEQUEUE_TEST_CACHE"],
     *(app for app in usual.INSTALLED_APPS if app != "tests"),
     "django.contrib.staticfiles",
@@ -47,5 +48,6 @@ CACHES = {
     }
 }
 CACHEOPS = {"*.*": {"ops": "all", "timeout": 3600}}
-# Each process has its own cache, so a cached row of the queue would stay outdated for good.
+# With fakeredis each process has its own cache, so a cached row of the queue would
+# never be invalidated.
 CACHEOPS_CLIENT_CLASS = "fakeredis.FakeRedis"

@@ -11,11 +11,11 @@ from tests.support.tour import double
 
 @transaction.atomic
 def order(request):
-    made = Order.objects.create()
+    new_order = Order.objects.create()
     double.dispatch(1)
-    made.job = ship.using(dedup=f"ship:{made.pk}").dispatch(made.pk).job
-    made.save()
-    return JsonResponse({"order": made.pk, "job": made.job.pk})
+    new_order.job = ship.using(dedup=f"ship:{new_order.pk}").dispatch(new_order.pk).job
+    new_order.save()
+    return JsonResponse({"order": new_order.pk, "job": new_order.job.pk})
 
 
 urlpatterns = [

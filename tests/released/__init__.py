@@ -1,6 +1,7 @@
-"""What a release promises to programs written against it, one file for each release.
+"""Snapshots of each release's public API, with one JSON file per release.
 
-    python -m tests.released > tests/released/0.1.0.json    # of the code as it is now
+    python -m tests.released > tests/released/0.1.0.json    # snapshot the current code
 
-test_released.py holds every later version to these files: none is edited once it is released.
+test_released.py checks every later version against these files. Never edit the snapshot
+of a published release.
 """

@@ -1,4 +1,4 @@
-"""Prints what the code promises, as the file of a release."""
+"""Print a JSON snapshot of the current code's public API."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Settings of a small project that runs on a released version as well as on this one."""
+"""Settings for a small project that works with both a released version and the current code."""
 
 from tests.settings import DATABASES, SECRET_KEY  # noqa: F401
 from tests.settings import LEASEQUEUE as GIVEN

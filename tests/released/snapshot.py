@@ -1,4 +1,4 @@
-"""Reads from the code what it promises: names, parameters, settings, flags, URLs, columns."""
+"""Collect the public API from the code: names, parameters, settings, flags, URLs and columns."""
 
 import importlib
 import inspect
@@ -13,8 +13,8 @@ from django.urls import get_resolver
 import django_leasequeue.management.commands as commands
 from django_leasequeue.conf import settings
 
-# Modules whose names projects import, each with the names that are promised; None for all
-# public ones.
+# Maps each public module to the names in it that must stay compatible. None means all
+# names without a leading underscore, or `__all__` if it is defined.
 MODULES = {
     "django_leasequeue": None,
     "django_leasequeue.admin": [
@@ -81,7 +81,7 @@ NEED_DJANGO_TASKS = ("django_leasequeue.backend", "django_leasequeue.backend.typ
 
 
 def taken():
-    """Return all of it as JSON values."""
+    """Return a snapshot of the whole public API as a JSON-serializable dict."""
     models = apps.get_app_config("leasequeue").get_models()
     return {
         "names": {
@@ -122,7 +122,7 @@ def taken():
 
 
 def _names(module, names):
-    """Return what is known of each name of a module: the parameters, by name, if it is called."""
+    """Map each public name in a module, including class attributes, to its parameters."""
     found = importlib.import_module(module)
     if names is None:
         names = getattr(found, "__all__", None) or [
@@ -142,7 +142,9 @@ def _names(module, names):
 
 
 def _own_attributes(cls):
-    """Return the public attributes that the class has from this package, not from Django's."""
+    """Return the public attributes that the class gets from this package rather than
+    from Django.
+    """
     own = [one for one in cls.__mro__ if one.__module__.startswith("django_leasequeue")]
     return sorted(
         {name for one in own for name in vars(one) if name[0] != "_"}
@@ -151,14 +153,15 @@ def _own_attributes(cls):
 
 
 def parameters(value):
-    """Return its parameters as a text such as "self ids= /limit= **options"; None without any.
+    """Return a callable's parameters as a string such as "self ids= /limit= **options".
 
-    `=` marks what may be left out, `/` what is given by its name alone.
+    A trailing `=` marks an optional parameter, and a leading `/` a keyword-only one.
+    Return None if the value isn't callable or has no signature.
     """
     if not callable(value):
         return None
     if isinstance(value, EnumType):
-        return "*values"  # Python 3.11 tells another signature of the same call
+        return "*values"  # Python 3.11 reports a different signature for the same call.
     try:
         signature = inspect.signature(value)
     except (TypeError, ValueError):
@@ -179,7 +182,7 @@ def _parser(name):
 
 
 def _options(parser):
-    """Return the options of a command, those of its verbs under "verb --option"."""
+    """Return a command's options. Options of subcommands have the form "subcommand --option"."""
     found = set()
     for action in parser._actions:
         found.update(action.option_strings or [action.dest])

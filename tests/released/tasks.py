@@ -1,4 +1,4 @@
-"""Tasks that a released version and this one run, and what the old one fills a database with."""
+"""Tasks that run on both a released version and the current code, and functions to create jobs."""
 
 import os
 
@@ -8,18 +8,21 @@ from django_leasequeue.backoff import Fixed
 
 @task
 def note(path, word):
-    """Write down which version ran it, after a handshake if the test asks for one."""
+    """Log `word` and the package version that ran the job, after a handshake if the
+    test wants one.
+    """
     if announcement := os.environ.get("LEASEQUEUE_TEST_ANNOUNCEMENT"):
         announce_then_wait(announcement)
     line = f"{word} {os.environ['LEASEQUEUE_TEST_VERSION']}\n"
-    with open(path, "ab", buffering=0) as file:  # one write, so that lines stay whole
+    # A single unbuffered write prevents lines from different processes from interleaving.
+    with open(path, "ab", buffering=0) as file:
         file.write(line.encode())
     return word
 
 
 @task(takes_context=True)
 def follow(context, path):
-    """Note the results of the job's predecessors. Not for 0.1.0."""
+    """Log the results of the job's predecessors. This task doesn't work on 0.1.0."""
     return note(path, "after:" + "+".join(context.results()))
 
 
@@ -30,7 +33,7 @@ def fail(word):
 
 @task(max_attempts=2)
 def cancel_itself(reason):
-    """For this version only."""
+    """Cancel the job from inside its task. This works only on the current version."""
     from django_leasequeue import Cancel
 
     raise Cancel(reason)
@@ -49,7 +52,9 @@ def one_at_a_time(path, tenant, word):
 
 @task
 def announce_then_wait(path):
-    """Say its process id to helpers.Announcement, and wait until it says to go on."""
+    """Send the process id to the test's Announcement, and block until the test releases
+    the task.
+    """
     with open(path, "ab", buffering=0) as file:
         file.write(f"{os.getpid()}\n".encode())
     with open(f"{path}.go", "rb", buffering=0) as go:
@@ -57,7 +62,7 @@ def announce_then_wait(path):
 
 
 def fill(path):
-    """Dispatch jobs of every kind: run by the old version."""
+    """Dispatch a variety of jobs for the old version to run."""
     note.using(dedup="ended").dispatch(path, "ended")
     fail.dispatch("nö")
     take_steps.dispatch()
@@ -65,7 +70,7 @@ def fill(path):
 
 
 def fill_more(path):
-    """Dispatch what is still to be run when the new version comes."""
+    """Dispatch the jobs that are still pending when the package is upgraded."""
     note.using(dedup="waits", delay=3600).dispatch(path, "delayed")
     for number in range(100):
         note.dispatch(path, f"job-{number}")

@@ -1,4 +1,4 @@
-"""Followers, rates, expiries and schedules, as 0.2.0.dev0 and this version both have them."""
+"""Followers, rate limits, expiry and schedules, using an API that 0.2.0.dev0 also supports."""
 
 import json
 from datetime import timedelta
@@ -22,7 +22,7 @@ RATE = Rate("api", 2, per=3600)
 
 
 def fill(path):
-    """Leave finished and waiting work of each kind, and save all rows beside the log."""
+    """Create finished and waiting jobs for each feature, and save all rows next to the log file."""
     ended = note.using(dedup="ended").dispatch(path, "ended").job
     note.using(group="import").dispatch(path, "member")
     for number in range(3):
@@ -47,7 +47,7 @@ def fill(path):
 
 
 def all_rows():
-    """Return the rows of all the queue's tables as JSON values, by model."""
+    """Return the rows of all the queue's tables as JSON values, by model name."""
     rows = {
         model.__name__: list(QuerySet(model).order_by("pk").values())
         for model in apps.get_app_config("leasequeue").get_models()
@@ -56,7 +56,7 @@ def all_rows():
 
 
 def check_rows(path):
-    """Check that the migrations have kept every value that fill() saved."""
+    """Assert that the migrations preserved every value that fill() saved."""
     before, after = json.loads(Path(f"{path}.json").read_text()), all_rows()
     for model in ("Dependency", "Expiry", "Schedule", "WaitingJob", "WaitingLine"):
         assert before[model], model
@@ -68,7 +68,7 @@ def check_rows(path):
 
 
 def dispatch_more(path, version):
-    """Dispatch jobs that meet those of the other version."""
+    """Dispatch jobs that depend on or duplicate the jobs created by the other version."""
     theirs = Job.objects.get(dedup_id="ended" if version == "new" else "new")
     own = note.using(dedup=version, group=version).dispatch(path, version).job
     follow.using(after=[theirs, Group(version)]).dispatch(path)

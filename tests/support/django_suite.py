@@ -68,7 +68,7 @@ _IMMEDIATE = {
     ),
     "test_complex_exception": "runs::test_nested_exception",
     "test_complex_return_value": "runs::test_non_json_return_value_fails_without_retry",
-    "test_result": "runs::test_one_worker_runs_django_and_leasequeue_tasks",
+    "test_result_is_redacted": "runs::test_one_worker_runs_django_and_leasequeue_tasks",
     "test_result_async": "runs::test_one_worker_runs_django_and_leasequeue_tasks",
     "test_cannot_get_result": Left(
         "This backend can: tasks::test_get_result_by_task_or_backend."
@@ -83,7 +83,7 @@ _IMMEDIATE = {
     "test_failed_logs": "runs::test_django_tasks_logging",
     "test_successful_task_no_none_in_logs": "runs::test_django_tasks_logging",
     "test_takes_context": "runs::test_context_attributes",
-    "test_context": "runs::test_context_attributes",
+    "test_context_attributes_are_documented": "runs::test_context_attributes",
     "test_validate_on_enqueue": "tasks::test_task_is_revalidated_on_enqueue",
     "test_validate_on_aenqueue": "tasks::test_task_is_revalidated_on_enqueue",
     "test_doesnt_wait_until_transaction_commit_by_default": "runs::test_in_a_transaction",

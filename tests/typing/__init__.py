@@ -1,6 +1,6 @@
-"""What type checkers make of the public interface.
+"""Static type checks of the public API.
 
-Not run: `mypy` and `pyright` check these modules with the package, each as a user's project
-with django-stubs would be. A `type: ignore` that is not needed is an error too, so a signature
-that gets lost shows.
+These modules are never executed. mypy and pyright check them together with the package,
+as they would check a user's project that has django-stubs. An unnecessary `type:
+ignore` is also an error, so a signature that degrades to Any is detected.
 """

@@ -1,4 +1,4 @@
-"""A task keeps its signature in every method."""
+"""Code that type checkers must accept. A task keeps its signature in all of its methods."""
 
 from collections.abc import Coroutine
 from datetime import UTC, datetime, timedelta
@@ -14,7 +14,7 @@ from django_leasequeue.tasks.decorator import ContextTask
 from django_leasequeue.worker.context import JobContext
 
 
-def tell(ended: EndedRun) -> None: ...
+def failure_callback(ended: EndedRun) -> None: ...
 
 
 @task
@@ -33,61 +33,61 @@ def bare(order_id: int, text: str = "") -> float:
     dedup=lambda order_id: f"order:{order_id}",
     concurrency=Concurrency("order:{order_id}", limit=3),
     schedule=[cron("0 4 * * *", args=[1]), every(hours=2, args=[2], name="often")],
-    on_failure=tell,
+    on_failure=failure_callback,
     aliases="old.name",
 )
-def optioned(order_id: int) -> str:
+def task_with_options(order_id: int) -> str:
     return ""
 
 
 @task(max_attempts=2)
-async def coroutine(order_id: int) -> str:
+async def async_task(order_id: int) -> str:
     return ""
 
 
 @task(takes_context=True, timeout=30)
-def contextual(context: JobContext, order_id: int, *, fast: bool = False) -> str:
+def context_task(context: JobContext, order_id: int, *, fast: bool = False) -> str:
     assert_type(context.step("charge", len, "text"), int)
     context.progress(1, 2, "half")
     return ""
 
 
 @task(takes_context=True)
-async def contextual_coroutine(context: JobContext, order_id: int) -> int:
+async def async_context_task(context: JobContext, order_id: int) -> int:
     assert_type(await context.astep("charge", abs, 1.5), float)
     return 1
 
 
 @task(takes_context=True)
-def named(context: JobContext, order_id: int) -> str:
+def simple_context_task(context: JobContext, order_id: int) -> str:
     return ""
 
 
-def tasks() -> None:
+def check_direct_calls() -> None:
     assert_type(bare(7, text="x"), float)
-    assert_type(optioned(7), str)
-    called: Coroutine[Any, Any, str] = coroutine(7)
-    annotated: Task[[int], str] = optioned
+    assert_type(task_with_options(7), str)
+    called: Coroutine[Any, Any, str] = async_task(7)
+    annotated: Task[[int], str] = task_with_options
     assert_type(annotated(1), str)
-    assert_type(optioned.name, str)
+    assert_type(task_with_options.name, str)
     print(called)
 
 
-def contexts(context: JobContext) -> None:
-    assert_type(contextual(context, 7, fast=True), str)
-    called: Coroutine[Any, Any, int] = contextual_coroutine(context, 7)
-    assert_type(contextual.dispatch(7, fast=True), Dispatch)
-    assert_type(contextual.using(delay=5).dispatch(7), Dispatch)
-    assert_type(contextual.spec(7), JobSpec)
-    any_task: Task[..., Any] = contextual
-    exact: ContextTask[JobContext, [int], str] = named
+def check_context_tasks(context: JobContext) -> None:
+    assert_type(context_task(context, 7, fast=True), str)
+    called: Coroutine[Any, Any, int] = async_context_task(context, 7)
+    assert_type(context_task.dispatch(7, fast=True), Dispatch)
+    assert_type(context_task.using(delay=5).dispatch(7), Dispatch)
+    assert_type(context_task.spec(7), JobSpec)
+    any_task: Task[..., Any] = context_task
+    exact: ContextTask[JobContext, [int], str] = simple_context_task
     print(any_task, exact, called)
 
 
-def dispatches() -> None:
+def check_dispatch() -> None:
     assert_type(bare.dispatch(7, "x"), Dispatch)
     assert_type(bare.dispatch(order_id=7), Dispatch)
-    assert_type(coroutine.dispatch(7), Dispatch)
+    assert_type(async_task.dispatch(7), Dispatch)
     later = bare.using(delay=60, dedup=Dedup("x", ttl=5), meta={"by": 1}, database="a")
     assert_type(later.dispatch(7), Dispatch)
     assert_type(later.using(priority=3, group="g").dispatch(7, text=""), Dispatch)
@@ -99,8 +99,8 @@ def dispatches() -> None:
     assert_type(bare.dispatch(7).added, bool)
 
 
-async def coroutines() -> None:
-    assert_type(await coroutine(7), str)
+async def check_async_api() -> None:
+    assert_type(await async_task(7), str)
     assert_type(await bare.adispatch(7), Dispatch)
     assert_type(await bare.using(delay=1).adispatch(7), Dispatch)
     assert_type(await Job.objects.adispatch(bare, [7], delay=5), Dispatch)
@@ -109,7 +109,7 @@ async def coroutines() -> None:
     assert_type(await job.acancel(), bool)
 
 
-def verbs() -> None:
+def check_queryset_methods() -> None:
     moment = datetime(2050, 1, 1, tzinfo=UTC)
     assert_type(Job.objects.dispatch(bare, [7], {"text": ""}, run_at=moment), Dispatch)
     assert_type(Job.objects.using("other").dispatch("shop.tasks.bare", (7,)), Dispatch)

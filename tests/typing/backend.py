@@ -1,4 +1,4 @@
-"""Tasks of Django's own framework, with the types of the backend."""
+"""Type checks for django.tasks tasks that use this package's backend."""
 
 # pyright: reportUnnecessaryTypeIgnoreComment=true
 
@@ -15,40 +15,40 @@ from django_leasequeue.models import Job
 
 
 @django_task(queue_name="mail")
-def of_django(order_id: int) -> str:
+def standard_task(order_id: int) -> str:
     return ""
 
 
 @task(queue_name="mail", max_attempts=5, timeout=60)
-def of_backend(order_id: int) -> str:
+def backend_task(order_id: int) -> str:
     return ""
 
 
 @task(takes_context=True)
-def contextual(context: TaskContext[Any, Any], order_id: int) -> str:
+def context_task(context: TaskContext[Any, Any], order_id: int) -> str:
     return ""
 
 
-def methods() -> None:
-    assert_type(of_django.using(priority=5).enqueue(7).return_value, str)
-    assert_type(of_backend.enqueue(7).return_value, str)
-    later = of_backend.using(dedup="x", meta={"by": "ann"}, priority=5)
+def check_methods() -> None:
+    assert_type(standard_task.using(priority=5).enqueue(7).return_value, str)
+    assert_type(backend_task.enqueue(7).return_value, str)
+    later = backend_task.using(dedup="x", meta={"by": "ann"}, priority=5)
     exact: LeaseTask[[int], str] = later
     assert_type(exact.enqueue(7).return_value, str)
-    assert_type(contextual.enqueue(7).return_value, str)
-    assert_type(Job.objects.dispatch(of_django, [7]), Dispatch)
-    assert_type(Job.objects.dispatch(of_backend, [7]), Dispatch)
-    either: DjangoTask[[int], str] = of_backend
+    assert_type(context_task.enqueue(7).return_value, str)
+    assert_type(Job.objects.dispatch(standard_task, [7]), Dispatch)
+    assert_type(Job.objects.dispatch(backend_task, [7]), Dispatch)
+    either: DjangoTask[[int], str] = backend_task
     print(either)
 
 
-async def coroutines() -> None:
-    assert_type((await of_backend.aenqueue(7)).return_value, str)
+async def check_async_api() -> None:
+    assert_type((await backend_task.aenqueue(7)).return_value, str)
 
 
-def refused(context: TaskContext[Any, Any]) -> None:
-    of_backend.enqueue("7")  # type: ignore[arg-type]
-    of_backend.using(dedup="x").enqueue("7")  # type: ignore[arg-type]
-    of_backend.using(dedupe="x")  # type: ignore[call-arg]
-    contextual.enqueue(context, 7)  # type: ignore[call-arg, arg-type]
+def check_rejected_calls(context: TaskContext[Any, Any]) -> None:
+    backend_task.enqueue("7")  # type: ignore[arg-type]
+    backend_task.using(dedup="x").enqueue("7")  # type: ignore[arg-type]
+    backend_task.using(dedupe="x")  # type: ignore[call-arg]
+    context_task.enqueue(context, 7)  # type: ignore[call-arg, arg-type]
     task(max_attemps=5)  # type: ignore[call-overload]

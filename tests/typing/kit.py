@@ -1,4 +1,4 @@
-"""The test kit and its fixtures."""
+"""Type checks for the testing utilities and their pytest fixtures."""
 
 # pyright: reportUnnecessaryTypeIgnoreComment=true
 
@@ -26,7 +26,7 @@ def pay(order_id: int) -> str:
     return ""
 
 
-def functions() -> None:
+def check_functions() -> None:
     assert_type(run_jobs(through=timedelta(hours=1), queues=["mail"]), list[Ran])
     assert_type(run_jobs()[0].job, Job | None)
     assert_type(assert_dispatched(pay, [7], times=1, queue="mail"), Any)
@@ -50,7 +50,7 @@ def test_fixtures(
     assert_type(run_jobs(through=60)[0].word, str)
 
 
-def refused(run_jobs: RunJobs) -> None:
+def check_rejected_calls(run_jobs: RunJobs) -> None:
     run_jobs(thru=1)  # type: ignore[call-arg]
     run_jobs(through="1")  # type: ignore[arg-type]
     assert_dispatched(pay, 7)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""worker.child.process: what counts as a change of the code, for --reload."""
+"""Tests for what --reload detects as a code change."""
 
 import os
 import subprocess
@@ -15,20 +15,23 @@ from tests.support.workers import options
 
 
 @pytest.fixture
-def changed(monkeypatch, tmp_path):
-    """Return what a watcher tells first once code that fails is mended by `mend()`."""
+def first_change(monkeypatch, tmp_path):
+    """Return a function that watches a broken module and returns the first change reported.
+
+    The function's second argument is a callable that fixes the module.
+    """
     monkeypatch.setattr(autoreload, "_LOOK_EVERY", 0.01)
     monkeypatch.syspath_prepend(tmp_path)
 
-    def watch(module, mend):
-        told = SimpleQueue()
+    def watch(module, fix):
+        changes = SimpleQueue()
         with pytest.raises((ImportError, SyntaxError)) as caught:
             __import__(module)
         assert module not in sys.modules
-        watcher = Watcher(told.put, caught.value)
-        mend()
+        watcher = Watcher(changes.put, caught.value)
+        fix()
         try:
-            return told.get(timeout=DEADLINE)
+            return changes.get(timeout=DEADLINE)
         finally:
             watcher.close()
 
@@ -36,21 +39,23 @@ def changed(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize("source", ["import no_such_module_1", "def broken(:"])
-def test_a_file_that_could_not_be_loaded_is_watched(changed, tmp_path, source):
+def test_a_file_that_could_not_be_loaded_is_watched(first_change, tmp_path, source):
     file = tmp_path / "broken_for_reload.py"
     file.write_text(source)
-    mended = 2_000_000_000
-    assert changed(file.stem, lambda: os.utime(file, (mended, mended))) == str(file)
+    new_mtime = 2_000_000_000
+    assert first_change(
+        file.stem, lambda: os.utime(file, (new_mtime, new_mtime))
+    ) == str(file)
 
 
-def test_a_module_that_was_missing_is_a_change_once_it_is_there(changed, tmp_path):
+def test_creating_a_missing_module_counts_as_a_change(first_change, tmp_path):
     (tmp_path / "asks_for_reload.py").write_text("import comes_for_reload")
     module = tmp_path / "comes_for_reload.py"
-    assert changed("asks_for_reload", module.touch) == module.stem
+    assert first_change("asks_for_reload", module.touch) == module.stem
 
 
-def test_a_child_can_wait_for_a_change_though_django_is_not_set_up():
-    """Nor does it import what draws the progress of a drain, which takes long."""
+def test_child_process_module_imports_without_django_setup():
+    """The module imports neither the models nor rich, which is slow to import."""
     code = (
         "import sys, django_leasequeue.worker.child.process\n"
         "assert not {'rich', 'django_leasequeue.models'} & set(sys.modules)"
@@ -58,8 +63,8 @@ def test_a_child_can_wait_for_a_change_though_django_is_not_set_up():
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-def test_a_child_that_waits_for_a_change_stops_if_it_is_told_to(monkeypatch):
-    """As a supervisor of release 0.1.0 does, which starts children of this one."""
+def test_child_waiting_for_a_change_obeys_a_stop_message(monkeypatch):
+    """A supervisor from release 0.1.0 sends this message, also to children of this release."""
     environment = worker_environment({"TASK_MODULES": ["no_such_module"]})
     monkeypatch.setattr(os, "environ", environment)
     ended = SimpleQueue()

@@ -59,5 +59,5 @@ def test_snap_wrapper_counts_as_not_installed(tmp_path):
 def test_ubuntu_packages_are_detected_as_snaps(tmp_path, text, snaps):
     release = tmp_path / "os-release"
     release.write_text(text)
-    assert programs.come_as_snaps(release) is snaps
-    assert not programs.come_as_snaps(tmp_path / "none")
+    assert programs.apt_installs_snaps(release) is snaps
+    assert not programs.apt_installs_snaps(tmp_path / "none")

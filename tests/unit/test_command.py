@@ -82,10 +82,10 @@ def test_parts_are_known_and_list_existing_paths_once(database, place):
 def planned_run_names(*arguments):
     """Return the names of the runs planned for these arguments, given two Python versions."""
     session = Session(parse(list(arguments)))
-    session.program_of = {"3.11": "old", "3.13": "new"}
+    session.venv_pythons = {"3.11": "old", "3.13": "new"}
     session.plan_checks()
     session.plan({})
-    return [run.name for run in [*session.first, *session.runs]]
+    return [run.name for run in [*session.preliminary_runs, *session.runs]]
 
 
 def test_matrix_includes_chaos_tests_and_all_checks():
@@ -108,11 +108,11 @@ def test_browser_and_project_tests_run_with_the_checks(flag):
 )
 def test_slow_tests_run_in_the_matrix_and_when_chosen(words, skips_slow):
     session = Session(parse(words))
-    session.program_of = {"3.13": "new"}
+    session.venv_pythons = {"3.13": "new"}
     session.plan({})
     runs = [run for run in session.runs if run.is_pytest]
     assert {"not slow" in run.command for run in runs} == {skips_slow}
-    assert any("slow" in sentence for sentence in session.left_out) == skips_slow
+    assert any("slow" in sentence for sentence in session.skip_messages) == skips_slow
 
 
 def test_only_the_chosen_tests_run():

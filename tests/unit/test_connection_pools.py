@@ -9,9 +9,9 @@ from django_leasequeue.worker.run import connection_pools
 
 
 @pytest.mark.parametrize("pool", [True, {"max_size": 8}])
-def test_a_pool_is_made_that_tests_its_connections(pool):
+def test_pool_is_created_with_a_connection_check(pool):
     pytest.importorskip("psycopg_pool")
-    given = {
+    database_settings = {
         **connections.settings["default"],
         "ENGINE": "django.db.backends.postgresql",
         "NAME": "shop",
@@ -19,7 +19,7 @@ def test_a_pool_is_made_that_tests_its_connections(pool):
         "CONN_HEALTH_CHECKS": False,
         "OPTIONS": {"pool": pool},
     }
-    with mock.patch.dict(connections.settings, {"pooled": given}):
+    with mock.patch.dict(connections.settings, {"pooled": database_settings}):
         connection_pools.check_pools(lambda since: True)
         pooled = connections["pooled"]
         try:

@@ -1,4 +1,4 @@
-"""What error trackers get of a failure: an exception whose frames are the task's own."""
+"""Tests for the exception that error trackers receive when a job's failure is logged."""
 
 import contextlib
 import logging
@@ -19,7 +19,7 @@ SECRET = "4111-1111"
 
 
 def refuse(card):
-    held = card  # as a tracker would show it
+    held = card  # A local variable, which an error tracker would show.
     raise ValueError(f"{held} was refused")
 
 
@@ -35,8 +35,8 @@ def charge(card):
     pass
 
 
-def logged(outcome, caplog, **options):
-    """Log the outcome as a worker does that has stored it; return the record."""
+def log_and_get_record(outcome, caplog, **options):
+    """Log the outcome as a worker does after storing it, and return the log record."""
     caplog.clear()
     with registered(charge, **options), caplog.at_level(logging.INFO):
         log.log_outcome(claimed(SECRET), outcome, 0.1)
@@ -44,7 +44,7 @@ def logged(outcome, caplog, **options):
     return record
 
 
-def functions(error):
+def traceback_function_names(error):
     return [frame.name for frame in traceback.extract_tb(error.__traceback__)]
 
 
@@ -57,35 +57,35 @@ def functions(error):
     ],
 )
 def test_a_failure_is_logged_with_its_exception(go, task, inner, caplog):
-    record = logged(go(task, SECRET), caplog)
+    record = log_and_get_record(go(task, SECRET), caplog)
     kind, error, start = record.exc_info
     assert kind in (ValueError, Discard) and record.levelno == logging.ERROR
-    assert functions(error)[-len(inner) :] == inner
+    assert traceback_function_names(error)[-len(inner) :] == inner
     steps = list(traceback.walk_tb(start))
-    # By now the run is over: nothing is kept alive for the log.
+    # The run is over, so the logged traceback must not keep locals or outer frames alive.
     assert [frame.f_locals for frame, _ in steps] == [{}] * len(steps)
     assert {frame.f_back for frame, _ in steps} == {None}
 
 
 def test_django_can_report_a_failure_to_admins(caplog):
-    """It looks up where in each line the error arose."""
-    record = logged(run(refuse, SECRET), caplog)
+    """ExceptionReporter looks up the column positions of each frame, which must not fail."""
+    record = log_and_get_record(run(refuse, SECRET), caplog)
     report = ExceptionReporter(None, *record.exc_info)
     assert ", in refuse" in report.get_traceback_text()
     assert "refuse" in report.get_traceback_html()
 
 
-def test_a_failure_that_is_retried_is_none_yet(caplog):
+def test_retried_failure_is_a_warning_without_exc_info(caplog):
     outcome = run(refuse, SECRET, max_attempts=2)
-    record = logged(outcome, caplog)
+    record = log_and_get_record(outcome, caplog)
     assert isinstance(outcome, RetryLater)
     assert (record.levelno, record.exc_info) == (logging.WARNING, None)
 
 
-def test_an_error_that_no_task_raised_has_its_task_among_the_frames(caplog):
-    """So failures of two tasks are two issues, though the worker made the same error."""
+def test_worker_generated_error_has_a_frame_for_the_task(caplog):
+    """This lets trackers group such errors by task, although the worker creates them all."""
     outcomes = [
-        run(charge, 1, 2, 3),  # arguments that don't fit
+        run(charge, 1, 2, 3),  # Too many arguments.
         run(charge, SECRET, recoveries=9, lost_alone=9),
     ]
     with registered(charge):
@@ -94,15 +94,16 @@ def test_an_error_that_no_task_raised_has_its_task_among_the_frames(caplog):
         [first, *_] = traceback.extract_tb(outcome.exception.__traceback__)
         line = charge.__code__.co_firstlineno
         assert (first.filename, first.lineno, first.name) == (__file__, line, "charge")
-        assert logged(outcome, caplog).exc_info[1] is outcome.exception
-    # Of code that is gone, or that a supervisor did not import, the name says as much.
+        assert log_and_get_record(outcome, caplog).exc_info[1] is outcome.exception
+    # If the task no longer exists or the supervisor hasn't imported it, the frame is
+    # built from its name.
     gone = failed(claimed(task="shop.tasks.gone"), JobTimeout(3.0))
     [frame] = [one for one, _ in traceback.walk_tb(gone.exception.__traceback__)]
     assert (frame.f_globals["__name__"], frame.f_code.co_name) == ("shop.tasks", "gone")
 
 
-def test_what_a_task_hides_is_nowhere_in_it(caplog):
-    """Neither in texts and variables, nor in causes, members and notes; the frames stay."""
+def test_redacted_values_are_removed_from_the_exception(caplog):
+    """They're removed from messages, locals, causes, groups and notes. The frames are kept."""
 
     def charge_all(card):
         try:
@@ -112,22 +113,24 @@ def test_what_a_task_hides_is_nowhere_in_it(caplog):
             both = ExceptionGroup(f"all of {card}", [error, KeyError(card)])
             raise ConnectionError(card) from both
 
-    hides = {"redact": "card"}
-    record = logged(run(charge_all, SECRET, options=hides), caplog, **hides)
+    redact_options = {"redact": "card"}
+    record = log_and_get_record(
+        run(charge_all, SECRET, options=redact_options), caplog, **redact_options
+    )
     error = record.exc_info[1]
     assert type(error).__qualname__ == "ConnectionError"
-    assert functions(error)[-1] == "charge_all"
+    assert traceback_function_names(error)[-1] == "charge_all"
     group = error.__cause__
     assert isinstance(group, ExceptionGroup) and len(group.exceptions) == 2
-    assert functions(group.exceptions[0]) == ["charge_all", "refuse"]
-    # With the variables of all frames.
+    assert traceback_function_names(group.exceptions[0]) == ["charge_all", "refuse"]
+    # Format the traceback with the local variables of every frame.
     shown = traceback.TracebackException(*record.exc_info, capture_locals=True)
-    told = "".join(shown.format())
-    assert HIDDEN in told and "ValueError" in told and SECRET not in told
+    output = "".join(shown.format())
+    assert HIDDEN in output and "ValueError" in output and SECRET not in output
     assert SECRET not in record.exc_text + record.getMessage()
 
 
-def test_an_error_that_can_not_be_read_is_still_told(caplog):
+def test_unprintable_exception_is_still_logged(caplog):
     class Odd(Exception):
         def __str__(self):
             raise SystemExit
@@ -142,12 +145,12 @@ def test_an_error_that_can_not_be_read_is_still_told(caplog):
     for options in ({}, {"redact": "card"}):
         outcome = run(raise_odd, SECRET, options=options)
         assert isinstance(outcome, Failed)
-        record = logged(outcome, caplog, **options)
+        record = log_and_get_record(outcome, caplog, **options)
         assert "Odd" in record.getMessage() and "SystemExit" in record.exc_text
 
 
-def test_a_handler_that_raises_anything_ends_no_worker(capsys):
-    """Such as a tracker's, that asks an exception for its text."""
+def test_log_handler_that_raises_does_not_end_the_worker(capsys):
+    """An error tracker's handler may raise when it calls str() on an exception."""
 
     class Tracker(logging.Handler):
         def emit(self, record):
@@ -161,13 +164,13 @@ def test_a_handler_that_raises_anything_ends_no_worker(capsys):
     assert "A log record was lost: SystemExit()" in capsys.readouterr().err
 
 
-def test_places_of_many_frames_are_the_outer_and_inner_ones():
+def test_deep_traceback_keeps_the_outer_and_inner_frames():
     def dive(depth):
         if not depth:
             raise ValueError(SECRET)
         dive(depth - 1)
 
     outcome = run(dive, 200)
-    steps = functions(outcome.exception)
+    steps = traceback_function_names(outcome.exception)
     assert len(steps) == errors.OUTER_FRAMES + errors.INNER_FRAMES
     assert steps[-1] == "dive"

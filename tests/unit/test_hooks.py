@@ -1,4 +1,4 @@
-"""Callbacks of a task: what may be one, told when the task is made."""
+"""Tests for the validation of a task's callbacks when the task is defined."""
 
 import functools
 
@@ -8,11 +8,11 @@ from django_leasequeue.hooks import CALLBACKS, check_callback, load
 from tests.support.job_rows import temporary_task
 
 
-class Callable:
-    """An object that can be called with an EndedRun."""
+class CallableObject:
+    """A callback that is a callable object instead of a function."""
 
     def __call__(self, ended):
-        """Do nothing."""
+        """Accept an EndedRun and do nothing."""
 
 
 async def tell(ended):
@@ -27,13 +27,13 @@ async def tell(ended):
         lambda *all: None,
         lambda ended, more=1: None,
         functools.partial(lambda more, ended: None, 1),
-        Callable(),
+        CallableObject(),
         tell,
         print,
         "shop.hooks.notify",
     ],
 )
-def test_what_may_be_a_callback(callback):
+def test_valid_callbacks(callback):
     check_callback("on_success", callback)
 
 
@@ -51,7 +51,7 @@ def test_what_may_be_a_callback(callback):
     ],
 )
 @pytest.mark.parametrize("option", CALLBACKS)
-def test_what_may_not_is_refused_at_the_decorator(option, callback, why):
+def test_invalid_callback_is_rejected_by_the_decorator(option, callback, why):
     with (
         pytest.raises(TypeError, match=f"^{option} .*{why}"),
         temporary_task(lambda: None, **{option: callback}),
@@ -59,7 +59,7 @@ def test_what_may_not_is_refused_at_the_decorator(option, callback, why):
         raise AssertionError("The task was made.")
 
 
-def test_a_path_is_looked_up_when_it_is_needed():
+def test_dotted_path_is_imported_lazily():
     with temporary_task(lambda: None, on_failure="surely_not_installed.tell"):
         pass
     assert load(f"{__name__}.tell") is tell

@@ -1,4 +1,4 @@
-"""worker.child.idle, as far as it needs no database: when an idle worker looks for jobs."""
+"""Tests for when an idle worker polls for jobs. These tests need no database."""
 
 from unittest import mock
 
@@ -7,8 +7,8 @@ from django_leasequeue.worker.child import idle
 from django_leasequeue.worker.sleeping import Wakeup
 
 
-def test_a_listener_that_begins_to_wait_looks_at_once_and_again(monkeypatch):
-    """What was dispatched right before notifies no worker, since none was waiting."""
+def test_listener_polls_immediately_and_again_when_it_starts_waiting(monkeypatch):
+    """A job dispatched just before sent no notification, because no worker was waiting."""
     monkeypatch.setattr(clock, "now", lambda: 1000.0)
     monkeypatch.setattr(idle, "TimeLimit", mock.MagicMock())
     wakeup, line = Wakeup(), mock.Mock()
@@ -18,5 +18,5 @@ def test_a_listener_that_begins_to_wait_looks_at_once_and_again(monkeypatch):
     listener.close()
     line.wait.assert_called_once_with()
     assert wakeup.sleep(0)
-    # Its transaction may commit a moment later.
+    # Another poll is scheduled, as the dispatching transaction may commit a moment later.
     assert listener._looks

@@ -1,4 +1,4 @@
-"""Instances made without the model's constructor are those that it would have made."""
+"""Tests that db.inserted(), which skips Model.__init__(), builds equivalent instances."""
 
 import pytest
 from django.db.models import DEFERRED
@@ -7,53 +7,52 @@ from django.db.models.signals import post_init
 from django_leasequeue import db
 from django_leasequeue.models import Job
 
-GIVEN = {"id": 7, "task": "a", "args": [1], "run_at": db.DatabaseNow()}
+FIELD_VALUES = {"id": 7, "task": "a", "args": [1], "run_at": db.DatabaseNow()}
 
 
-def made():
-    return db.inserted(Job._base_manager.using("other"), GIVEN)
+def build_with_inserted():
+    return db.inserted(Job._base_manager.using("other"), FIELD_VALUES)
 
 
-def constructed():
+def build_with_constructor():
     fields = Job._meta.concrete_fields
-    values = {field.attname: field.get_default() for field in fields} | GIVEN
+    values = {field.attname: field.get_default() for field in fields} | FIELD_VALUES
     values["run_at"] = DEFERRED
     return Job.from_db("other", list(values), list(values.values()))
 
 
 @pytest.fixture
-def told():
-    """What a receiver of the model's post_init is told."""
-    heard = []
+def initialized_jobs():
+    """Return a list that collects the instances for which Job's post_init signal is sent."""
+    instances = []
 
     def hear(instance, **kwargs):
-        heard.append(instance)
+        instances.append(instance)
 
     post_init.connect(hear, sender=Job)
-    yield heard
+    yield instances
     post_init.disconnect(hear, sender=Job)
 
 
-def same(left, right):
-    mine, its = dict(vars(left)), dict(vars(right))
-    assert vars(mine.pop("_state")) == vars(its.pop("_state"))
-    return mine == its
+def have_same_state(left, right):
+    left_attrs, right_attrs = dict(vars(left)), dict(vars(right))
+    assert vars(left_attrs.pop("_state")) == vars(right_attrs.pop("_state"))
+    return left_attrs == right_attrs
 
 
-def test_as_the_constructor_makes_it():
-    """Attributes, state and what is read when it is first asked for."""
-    assert same(made(), constructed())
-    assert made().get_deferred_fields() == {"run_at"}
+def test_instance_matches_one_from_the_constructor():
+    """The attributes, `_state` and deferred fields are the same."""
+    assert have_same_state(build_with_inserted(), build_with_constructor())
+    assert build_with_inserted().get_deferred_fields() == {"run_at"}
 
 
-def test_defaults_that_change_are_each_ones_own():
-    """A list that one instance appends to is not another's."""
-    made().errors.append(1)
-    assert made().errors == []
+def test_mutable_defaults_are_not_shared():
+    build_with_inserted().errors.append(1)
+    assert build_with_inserted().errors == []
 
 
-def test_a_receiver_of_the_constructors_signals_is_told(told):
-    """Then it is called, and makes the same."""
-    one = made()
-    assert told == [one]
-    assert same(one, constructed())
+def test_post_init_is_sent_if_it_has_a_receiver(initialized_jobs):
+    """With a receiver connected, the constructor is called after all."""
+    job = build_with_inserted()
+    assert initialized_jobs == [job]
+    assert have_same_state(job, build_with_constructor())

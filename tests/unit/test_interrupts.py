@@ -1,4 +1,4 @@
-"""worker.run.interrupts: when a task is interrupted again, and what an interrupt leaves behind."""
+"""Tests for repeated interrupts of a timed-out task, and for cleaning up after them."""
 
 import asyncio
 import contextlib
@@ -20,11 +20,11 @@ from tests.support.time_limits import manual_limit
 def limit(monkeypatch):
     monkeypatch.setattr(timeout, "GRACE", 3600.0)
     monkeypatch.setattr(timeout, "_POLL_INTERVAL", 0.005)
-    with manual_limit() as made:
-        yield made
+    with manual_limit() as time_limit:
+        yield time_limit
 
 
-def error_of(task, limit, by=run):
+def get_timeout_error(task, limit, by=run):
     job = claimed()
     outcome = by(task, options={"timeout": 1}, job=job, context=limit.context(job))
     assert outcome.error["exception_class"].endswith(".JobTimeout")
@@ -37,12 +37,12 @@ def await_interrupt(limit=None):
     eventually(lambda: False)
 
 
-def run_python():
+def execute_bytecode():
     for _ in range(300):
         pass
 
 
-def test_a_task_that_is_handling_another_error_gets_a_plain_jobtimeout(limit):
+def test_task_handling_another_error_gets_a_plain_job_timeout(limit):
     seen = []
 
     def task():
@@ -54,14 +54,14 @@ def test_a_task_that_is_handling_another_error_gets_a_plain_jobtimeout(limit):
         except JobTimeout as error:
             seen.append((type(error), error.timeout, type(error.__context__)))
 
-    error_of(task, limit)
+    get_timeout_error(task, limit)
     assert seen == [(JobTimeout, None, OSError)]
 
 
 # --- Repeated interrupts
 
 
-def test_a_timeout_that_logging_swallows_is_raised_again_at_once(limit, capsys):
+def test_timeout_swallowed_by_logging_is_raised_again_immediately(limit, capsys):
     class Stream:
         def write(self, text):
             await_interrupt(limit)
@@ -77,7 +77,7 @@ def test_a_timeout_that_logging_swallows_is_raised_again_at_once(limit, capsys):
             limit.wait_for_checks()
             seen.append(type(error))
 
-    error_of(task, limit)
+    get_timeout_error(task, limit)
     assert "--- Logging error ---" in capsys.readouterr().err
     assert seen == [JobTimeout]
 
@@ -91,11 +91,11 @@ def test_cleanup_after_the_except_block_has_the_grace_period(limit):
         limit.wait_for_checks()
         done.append("cleanup")
 
-    error_of(task, limit)
+    get_timeout_error(task, limit)
     assert done == ["cleanup"]
 
 
-def test_after_the_grace_period_it_is_raised_until_the_task_ends(limit):
+def test_timeout_is_raised_repeatedly_after_the_grace_period(limit):
     timeout.GRACE, caught = 0.0, []
 
     def swallow(limit=None):
@@ -110,7 +110,7 @@ def test_after_the_grace_period_it_is_raised_until_the_task_ends(limit):
             with contextlib.suppress(JobTimeout):
                 swallow()
 
-    error_of(task, limit)
+    get_timeout_error(task, limit)
     assert len(caught) >= 3
 
 
@@ -127,7 +127,7 @@ def test_a_handler_is_not_interrupted_after_the_grace_period(limit):
                 limit.wait_for_checks()
             done.append("cleanup")
 
-    error_of(task, limit)
+    get_timeout_error(task, limit)
     assert done == ["cleanup"]
 
 
@@ -145,7 +145,7 @@ def test_a_coroutine_is_cancelled_again_after_the_grace_period(limit, monkeypatc
         await asyncio.sleep(DEADLINE)
         done.append("not cancelled")
 
-    error_of(task, limit, by=arun)
+    get_timeout_error(task, limit, by=arun)
     assert done == ["cleanup"]
 
 
@@ -164,7 +164,7 @@ def test_a_call_does_not_end_while_an_interrupt_is_being_sent():
         with contextlib.suppress(JobTimeout):
             interrupters[0].call(task)
         interrupters[0].close()
-        run_python()
+        execute_bytecode()
 
     def is_ending():
         return sys._current_frames()[worker.thread.ident].f_code.co_name == "call"
@@ -185,9 +185,9 @@ def test_a_call_does_not_end_while_an_interrupt_is_being_sent():
 def test_an_interrupt_after_the_call_does_nothing():
     interrupted = []
     interrupter = ThreadInterrupter(lambda: interrupted.append(True))
-    interrupter.call(run_python)
+    interrupter.call(execute_bytecode)
     interrupter.interrupt()
-    run_python()
+    execute_bytecode()
     assert not interrupted
 
 
@@ -195,7 +195,7 @@ def test_an_interrupt_after_the_call_does_nothing():
 
 
 def is_free(lock):
-    """Whether another thread can acquire the lock."""
+    """Return whether another thread can acquire the lock."""
 
     def try_it():
         is_acquired = lock.acquire(blocking=False)
@@ -211,12 +211,12 @@ def test_logging_locks_left_held_are_released(limit):
     handler = logging.StreamHandler()
 
     def task():
-        # As when the exception arrives between acquire() and `try`.
+        # Simulate an interrupt that arrives between acquire() and the `try` that follows it.
         for lock in (handler.lock, handler.lock, logging._lock):
             lock.acquire()
         await_interrupt(limit)
 
-    error_of(task, limit)
+    get_timeout_error(task, limit)
     assert is_free(handler.lock)
     assert not logging._lock._is_owned()
 
@@ -226,6 +226,8 @@ def test_a_logging_lock_of_another_thread_stays_held(limit, kind):
     handler = logging.StreamHandler()
     handler.lock = kind()
     with handler.lock:
-        with in_thread(lambda: error_of(lambda: await_interrupt(limit), limit)) as job:
+        with in_thread(
+            lambda: get_timeout_error(lambda: await_interrupt(limit), limit)
+        ) as job:
             job.result()
         assert not is_free(handler.lock)

@@ -1,4 +1,4 @@
-"""What a dispatch checks before it goes to the database, and what it makes of it."""
+"""Tests for how a dispatch validates a JobSpec and prepares the job's field values."""
 
 import dataclasses
 import datetime as dt
@@ -22,25 +22,25 @@ from tests.tasks import add
 NAIVE = dt.datetime(2026, 1, 2, 3, 4, 5)  # noqa: DTZ001 - what a user may pass
 
 
-def take(value=None, *more, **named):
-    """Takes anything."""
+def accept_anything(value=None, *more, **named):
+    """Accept any arguments."""
 
 
-def prepared(*args, **options):
-    with temporary_task(take, name="taker") as made:
-        return prepare_job(JobSpec(made, args, **options))
+def prepare_test_job(*args, **options):
+    with temporary_task(accept_anything, name="taker") as task:
+        return prepare_job(JobSpec(task, args, **options))
 
 
-def refused(kind, *args, **options):
-    with pytest.raises(kind) as caught:
-        prepared(*args, **options)
+def get_error_message(exception_class, *args, **options):
+    with pytest.raises(exception_class) as caught:
+        prepare_test_job(*args, **options)
     return str(caught.value)
 
 
 def test_defaults():
-    """Without options a job is of its task's queue, due now, and runs once."""
-    found = prepare_job(JobSpec(add, [1, 2]))
-    assert found.values == {
+    """By default, a job goes to its task's queue, is due immediately and has one attempt."""
+    job = prepare_job(JobSpec(add, [1, 2]))
+    assert job.values == {
         "task": "tests.tasks.add",
         "queue": "default",
         "args": [1, 2],
@@ -51,46 +51,53 @@ def test_defaults():
         "concurrency_limit": None,
         "limits": None,
     }
-    assert (found.delay, found.run_at) == (dt.timedelta(0), None)
-    assert found.dedup is found.key is None
+    assert (job.delay, job.run_at) == (dt.timedelta(0), None)
+    assert job.dedup is job.key is None
 
 
-def test_options_win_over_the_task():
-    """What the dispatch names comes before the task, the task before the settings."""
+def test_dispatch_options_override_task_options():
+    """Dispatch options override the task's options, which override the settings."""
     with temporary_task(
-        take, name="taker", queue="mail", priority=5, max_attempts=3
-    ) as made:
-        own = prepare_job(JobSpec(made)).values
-        given = prepare_job(
-            JobSpec(made, queue="slow", priority=0, max_attempts=1)
+        accept_anything, name="taker", queue="mail", priority=5, max_attempts=3
+    ) as task:
+        from_task = prepare_job(JobSpec(task)).values
+        from_dispatch = prepare_job(
+            JobSpec(task, queue="slow", priority=0, max_attempts=1)
         ).values
-    assert (own["queue"], own["priority"], own["max_attempts"]) == ("mail", 5, 3)
-    assert (given["queue"], given["priority"], given["max_attempts"]) == ("slow", 0, 1)
+    assert (from_task["queue"], from_task["priority"], from_task["max_attempts"]) == (
+        "mail",
+        5,
+        3,
+    )
+    assert (
+        from_dispatch["queue"],
+        from_dispatch["priority"],
+        from_dispatch["max_attempts"],
+    ) == ("slow", 0, 1)
 
 
-def test_max_attempts_of_the_queue(settings):
-    """Neither task nor dispatch say so: the queue the job goes to does."""
+def test_max_attempts_defaults_to_the_queue_setting(settings):
+    """If neither the task nor the dispatch sets max_attempts, the job's queue does."""
     settings.LEASEQUEUE = {"MAX_ATTEMPTS": 2, "QUEUES": {"mail": {"MAX_ATTEMPTS": 7}}}
-    assert prepared().values["max_attempts"] == 2
-    assert prepared(queue="mail").values["max_attempts"] == 7
+    assert prepare_test_job().values["max_attempts"] == 2
+    assert prepare_test_job(queue="mail").values["max_attempts"] == 7
 
 
 def test_name_instead_of_task():
-    """A registered name or alias will do; the row gets the name."""
-    with temporary_task(take, name="taker", aliases=("former",)):
+    """A registered name or alias is accepted, and the job stores the task's current name."""
+    with temporary_task(accept_anything, name="taker", aliases=("former",)):
         assert prepare_job(JobSpec("former")).values["task"] == "taker"
     with pytest.raises(UnknownTask):
         prepare_job(JobSpec("former"))
 
 
-def test_a_function_is_no_task():
-    """A function without the decorator is refused with what to do."""
+def test_undecorated_function_is_rejected():
     with pytest.raises(TypeError, match="Decorate the function"):
-        prepare_job(JobSpec(take))
+        prepare_job(JobSpec(accept_anything))
 
 
-def test_an_option_among_the_arguments():
-    """As others' delay=: the error says where it goes."""
+def test_dispatch_option_passed_as_argument_suggests_using():
+    """Other queues accept options such as `delay` alongside the task's arguments."""
     with pytest.raises(TypeError, match=r"'delay' for the dispatch, call using\(\)"):
         prepare_job(JobSpec(add, [1, 2], {"delay": 3}))
     with pytest.raises(TypeError, match=r"'database' for the dispatch, call using\(\)"):
@@ -100,30 +107,28 @@ def test_an_option_among_the_arguments():
     assert "using" not in str(caught.value)
     missing = pytest.raises(TypeError, match="required argument: 'name'")
     with (
-        temporary_task(lambda name, **more: None, name="taker") as made,
+        temporary_task(lambda name, **more: None, name="taker") as task,
         missing as caught,
     ):
-        prepare_job(JobSpec(made, [], {"group": "a"}))
+        prepare_job(JobSpec(task, [], {"group": "a"}))
     assert "using" not in str(caught.value)
 
 
 @pytest.mark.parametrize("wrong", [add, (add, [1, 2]), None])
-def test_what_is_no_spec(wrong):
-    """A batch of anything but specs is told so."""
+def test_non_spec_is_rejected(wrong):
     with pytest.raises(TypeError, match="is not a JobSpec"):
         prepare_job(wrong)
 
 
 def test_task_that_no_worker_imports():
-    """It is refused at dispatch rather than left for workers that can't run it."""
-    with temporary_task(take, name="taker") as made:
-        object.__setattr__(made.options, "module", "shop.views")
+    """The dispatch fails, instead of creating a job that no worker could run."""
+    with temporary_task(accept_anything, name="taker") as task:
+        object.__setattr__(task.options, "module", "shop.views")
         with pytest.raises(UndiscoverableTask, match="TASK_MODULES"):
-            prepare_job(JobSpec(made))
+            prepare_job(JobSpec(task))
 
 
-def test_arguments_are_bound():
-    """A call that the function would refuse is refused now."""
+def test_arguments_are_checked_against_the_signature():
     with pytest.raises(TypeError, match="missing a required argument: 'b'"):
         prepare_job(JobSpec(add, [1]))
     with pytest.raises(TypeError, match="unexpected keyword argument 'c'"):
@@ -131,20 +136,20 @@ def test_arguments_are_bound():
 
 
 @pytest.mark.parametrize("args", ["ab", b"ab", 7, {1: 2}, {1}, iter([1])])
-def test_args_are_a_list(args):
-    """A text would be taken letter by letter, so only lists and tuples are args."""
+def test_args_must_be_a_list_or_tuple(args):
+    """Other iterables are rejected, since a string would be split into characters."""
     with pytest.raises(TypeError, match="args must be a list or tuple"):
         prepare_job(JobSpec(add, args))
 
 
 @pytest.mark.parametrize("option", ["kwargs", "meta"])
 def test_kwargs_and_meta_are_dicts(option):
-    """Anything but a mapping is told with the option's name."""
+    """The error for a value that isn't a mapping names the option."""
     with pytest.raises(TypeError, match=f"{option} must be a dict, not list"):
         prepare_job(JobSpec(add, [1, 2], **{option: [1]}))
 
 
-UNFIT = {
+NON_JSON_VALUES = {
     "uuid": uuid.UUID(int=1),
     "date": dt.date(2026, 1, 2),
     "datetime": dt.datetime(2026, 1, 2, tzinfo=dt.UTC),
@@ -158,13 +163,13 @@ UNFIT = {
 }
 
 
-@pytest.mark.parametrize("value", UNFIT.values(), ids=UNFIT)
-def test_114_types_that_json_does_not_know(value):
-    """Each is refused at dispatch with the argument's name, wherever it stands."""
-    assert "'value'" in refused(TypeError, value)
-    assert "args[1]" in refused(TypeError, 1, value)
-    assert "kwargs.order" in refused(TypeError, kwargs={"order": value})
-    deep = refused(TypeError, {"lines": [{"id": 1}, {"id": value}]})
+@pytest.mark.parametrize("value", NON_JSON_VALUES.values(), ids=NON_JSON_VALUES)
+def test_non_json_types_are_rejected(value):
+    """The error names the argument and the path to the value, however deeply it's nested."""
+    assert "'value'" in get_error_message(TypeError, value)
+    assert "args[1]" in get_error_message(TypeError, 1, value)
+    assert "kwargs.order" in get_error_message(TypeError, kwargs={"order": value})
+    deep = get_error_message(TypeError, {"lines": [{"id": 1}, {"id": value}]})
     assert "'value'" in deep
     assert "lines[1].id" in deep
 
@@ -172,39 +177,38 @@ def test_114_types_that_json_does_not_know(value):
 @pytest.mark.parametrize(
     "value", [{1: "a"}, {None: 1}, {(1, 2): 3}, (1, 2), [[(1,)]], {"a": {True: 1}}]
 )
-def test_115_what_would_come_back_changed(value):
-    """Keys that are no text and tuples would reach the worker as something else."""
-    refused(TypeError, value)
-    refused(TypeError, kwargs={"order": value})
+def test_values_that_json_would_change_are_rejected(value):
+    """Tuples and non-string keys would reach the worker as different types."""
+    get_error_message(TypeError, value)
+    get_error_message(TypeError, kwargs={"order": value})
 
 
-def test_115_one_form_everywhere():
-    """What is stored is a copy: a change of the object later changes no job."""
+def test_arguments_are_copied():
+    """Mutating an argument after the dispatch doesn't change the job."""
     order = {"lines": [1, 2]}
-    found = prepared(order, kwargs={"note": order}, meta={"by": order})
+    job = prepare_test_job(order, kwargs={"note": order}, meta={"by": order})
     order["lines"].append(3)
-    assert found.values["args"] == [{"lines": [1, 2]}]
-    assert found.values["kwargs"] == {"note": {"lines": [1, 2]}}
-    assert found.values["meta"] == {"by": {"lines": [1, 2]}}
+    assert job.values["args"] == [{"lines": [1, 2]}]
+    assert job.values["kwargs"] == {"note": {"lines": [1, 2]}}
+    assert job.values["meta"] == {"by": {"lines": [1, 2]}}
 
 
-def test_115_args_and_kwargs_themselves():
-    """The outermost list may be a tuple, since a call's arguments are one."""
+def test_args_itself_may_be_a_tuple():
+    """Unlike a nested value, `args` may be a tuple, because `*args` is one."""
     assert prepare_job(JobSpec(add, (1, 2))).values["args"] == [1, 2]
 
 
 @pytest.mark.parametrize("value", ["a\x00", ["a\x00"], {"a\x00": 1}, {"a": ["\x00"]}])
-def test_116_nul_in_arguments(value):
-    """PostgreSQL alone would refuse it, and late; so it is refused everywhere, now."""
-    assert "NUL" in refused(ValueError, value)
-    assert "NUL" in refused(ValueError, kwargs={"order": value})
-    assert "NUL" in refused(ValueError, meta={"order": value})
+def test_nul_in_arguments_is_rejected(value):
+    """Only PostgreSQL can't store NUL, but it's rejected early on every database."""
+    assert "NUL" in get_error_message(ValueError, value)
+    assert "NUL" in get_error_message(ValueError, kwargs={"order": value})
+    assert "NUL" in get_error_message(ValueError, meta={"order": value})
 
 
 @pytest.mark.parametrize("option", ["queue", "group", "dedup"])
-def test_116_nul_in_names(option):
-    """The same holds for everything else that is text."""
-    assert "NUL" in refused(ValueError, **{option: "a\x00"})
+def test_nul_in_names_is_rejected(option):
+    assert "NUL" in get_error_message(ValueError, **{option: "a\x00"})
 
 
 @pytest.mark.parametrize(
@@ -217,33 +221,33 @@ def test_116_nul_in_names(option):
     ],
     ids=["nan", "infinity", "surrogate", "huge number"],
 )
-def test_values_that_some_database_would_refuse(value, word):
-    """They are JSON to Python alone."""
-    assert word in refused(ValueError, [value]).lower()
+def test_values_that_some_databases_cannot_store_are_rejected(value, word):
+    """The problem is specific to databases, so the error must name it."""
+    assert word in get_error_message(ValueError, [value]).lower()
 
 
 @pytest.mark.parametrize("number", [2**64, -(2**63) - 1, 10**309])
-def test_integers_that_a_json_column_changes(number):
-    """MySQL reads 2**64 back as a float; a job's arguments are text, and keep it."""
-    told = refused(ValueError, meta={"a": [1, {"b": number}]})
-    assert told.startswith("meta.a[1].b is an integer that some databases can't")
-    prepared(number, meta={"a": [2**64 - 1, -(2**63)]})
+def test_out_of_range_integers_are_rejected_only_in_meta(number):
+    """MySQL's JSON column reads 2**64 back as a float. Arguments are stored as text."""
+    message = get_error_message(ValueError, meta={"a": [1, {"b": number}]})
+    assert message.startswith("meta.a[1].b is an integer that some databases can't")
+    prepare_test_job(number, meta={"a": [2**64 - 1, -(2**63)]})
 
 
-def test_too_long(settings):
-    """Arguments above the limit are told with the limit, meta too."""
+def test_oversized_arguments_and_meta_are_rejected(settings):
+    """The error message includes the limit, MAX_ARGUMENT_BYTES."""
     settings.LEASEQUEUE = {"MAX_ARGUMENT_BYTES": 100}
     for options in ({"kwargs": {"a": "x" * 100}}, {"meta": {"a": "x" * 100}}):
-        assert "100 bytes" in refused(ValueError, **options)
-    prepared("x" * 96)
+        assert "100 bytes" in get_error_message(ValueError, **options)
+    prepare_test_job("x" * 96)
 
 
 def test_size_counts_all_json():
-    """A batch is cut by what it will send, so meta counts as arguments do."""
-    small = prepared().size
-    assert prepared("x" * 1000).size > small + 1000
-    assert prepared(kwargs={"a": "x" * 1000}).size > small + 1000
-    assert prepared(meta={"a": "x" * 1000}).size > small + 1000
+    """Batches are split by the size of the data sent, so `meta` counts as arguments do."""
+    small = prepare_test_job().size
+    assert prepare_test_job("x" * 1000).size > small + 1000
+    assert prepare_test_job(kwargs={"a": "x" * 1000}).size > small + 1000
+    assert prepare_test_job(meta={"a": "x" * 1000}).size > small + 1000
 
 
 @pytest.mark.parametrize(
@@ -272,57 +276,56 @@ def test_size_counts_all_json():
         ({"run_at": NAIVE}, ValueError, "no time zone"),
     ],
 )
-def test_options_that_can_not_be(options, kind, words):
-    """Each wrong option is named, and nothing falls back to a default in silence."""
-    assert words in refused(kind, **options)
+def test_invalid_options(options, kind, words):
+    """The error names the invalid option. No option silently falls back to its default."""
+    assert words in get_error_message(kind, **options)
 
 
-def test_run_at_and_delay():
-    """The two contradict each other, even when one of them is zero."""
+def test_run_at_and_delay_are_mutually_exclusive():
+    """This also applies if the delay is zero."""
     now = dt.datetime(2026, 1, 2, tzinfo=dt.UTC)
-    assert "not both" in refused(ValueError, run_at=now, delay=0)
+    assert "not both" in get_error_message(ValueError, run_at=now, delay=0)
 
 
 @pytest.mark.parametrize("delay", [90, 90.0, dt.timedelta(seconds=90)])
 def test_delay(delay):
-    """Seconds and timedeltas alike; the database's clock adds them."""
-    found = prepared(delay=delay)
-    assert (found.delay, found.run_at) == (dt.timedelta(seconds=90), None)
+    """Seconds or a timedelta stay a delay, which is added to the database's current time."""
+    job = prepare_test_job(delay=delay)
+    assert (job.delay, job.run_at) == (dt.timedelta(seconds=90), None)
 
 
-def test_run_at_in_any_zone():
-    """An instant is the same job time whatever zone it is told in."""
+def test_run_at_is_converted_to_utc():
     zone = dt.timezone(dt.timedelta(hours=-3, minutes=-30))
-    found = prepared(run_at=dt.datetime(2026, 1, 2, 3, 4, 5, 678, tzinfo=zone))
-    assert found.run_at == dt.datetime(2026, 1, 2, 6, 34, 5, 678, tzinfo=dt.UTC)
-    assert found.run_at.tzinfo is dt.UTC
+    job = prepare_test_job(run_at=dt.datetime(2026, 1, 2, 3, 4, 5, 678, tzinfo=zone))
+    assert job.run_at == dt.datetime(2026, 1, 2, 6, 34, 5, 678, tzinfo=dt.UTC)
+    assert job.run_at.tzinfo is dt.UTC
 
 
 def test_naive_run_at_without_use_tz(settings):
-    """Where USE_TZ is off a naive time is in TIME_ZONE, as everywhere in such a project."""
+    """With USE_TZ = False, a naive datetime is interpreted in TIME_ZONE, as in Django."""
     settings.USE_TZ = False
     settings.TIME_ZONE = "America/St_Johns"
-    found = prepared(run_at=NAIVE)
-    assert found.run_at == dt.datetime(2026, 1, 2, 6, 34, 5, tzinfo=dt.UTC)
+    job = prepare_test_job(run_at=NAIVE)
+    assert job.run_at == dt.datetime(2026, 1, 2, 6, 34, 5, tzinfo=dt.UTC)
 
 
-def test_run_at_outside_the_calendar():
-    """A time whose UTC is after the year 9999 is told as such."""
+def test_run_at_out_of_range():
+    """A datetime that is after the year 9999 in UTC gets a specific error."""
     zone = dt.timezone(dt.timedelta(hours=-1))
     last = dt.datetime.max.replace(tzinfo=zone)
-    assert "does not exist in UTC" in refused(ValueError, run_at=last)
+    assert "does not exist in UTC" in get_error_message(ValueError, run_at=last)
 
 
-def test_dedup_of_the_dispatch_comes_first():
-    """An id given now replaces the task's own; a task's callable gets the arguments."""
+def test_dispatch_dedup_overrides_task_dedup():
+    """Without an override, the task's dedup function is called with the job's arguments."""
     with temporary_task(
         lambda a: None, name="taker", dedup=lambda a: f"order:{a}"
-    ) as made:
-        assert prepare_job(JobSpec(made, [7])).dedup == Dedup("order:7")
-        assert prepare_job(JobSpec(made, [7], dedup="k")).key == ("default", "k")
+    ) as task:
+        assert prepare_job(JobSpec(task, [7])).dedup == Dedup("order:7")
+        assert prepare_job(JobSpec(task, [7], dedup="k")).key == ("default", "k")
 
 
-def test_a_batch_prepares_each_spec_as_if_it_were_the_only_one():
+def test_batch_gives_the_same_result_as_preparing_each_spec():
     def specs():
         meta = {}
         for bound in (tasks.add, tasks.add.using(queue="q", delay=5, timeout=3)):
@@ -350,13 +353,13 @@ def test_a_batch_prepares_each_spec_as_if_it_were_the_only_one():
 @pytest.mark.parametrize(
     "wrong", [{"priority": True}, {"args": [1]}, {"args": [1, object()]}]
 )
-def test_a_batch_refuses_a_wrong_spec_after_a_similar_one(wrong):
+def test_batch_rejects_an_invalid_spec_after_a_similar_valid_one(wrong):
     right = tasks.add.using(priority=1).spec(1, 2)
     with pytest.raises(TypeError, match="In spec 2 "):
         prepare_batch([right, right, right._replace(**wrong)])
 
 
-def test_a_function_for_the_dedup_id_cant_change_the_arguments():
+def test_dedup_function_cannot_mutate_the_arguments():
     options = dataclasses.replace(add.options, dedup=lambda a, b: a.pop())
     assert prepare_job(type(add)(options).spec(["k"], 2)).values["args"] == [["k"], 2]
 

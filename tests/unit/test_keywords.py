@@ -1,4 +1,4 @@
-"""The options that type checkers know are those that there are."""
+"""Tests that the keyword options declared for type checkers match the real ones."""
 
 import inspect
 from typing import Annotated, get_args, get_origin
@@ -14,9 +14,9 @@ from django_leasequeue.tasks.job_spec import OPTIONS, JobSpec
 from django_leasequeue.testing import capture_jobs, run_jobs
 
 
-def test_the_decorator_has_the_options_of_its_keywords():
-    known = keywords.TaskKeywords.__annotations__.keys()
-    assert {*known, "takes_context"} == {*decorator._TASK_OPTIONS, "name"}
+def test_task_keywords_match_the_decorator_options():
+    declared = keywords.TaskKeywords.__annotations__.keys()
+    assert {*declared, "takes_context"} == {*decorator._TASK_OPTIONS, "name"}
 
 
 def test_dispatch_keywords_have_the_names_and_types_of_job_spec():
@@ -53,10 +53,12 @@ def test_dispatch_rejects_an_unknown_option():
     )
 
 
-def test_fixtures_take_what_their_functions_take():
+def test_fixture_signatures_match_their_functions():
     for fixture, function in ((RunJobs, run_jobs), (CaptureJobs, capture_jobs)):
         typed = inspect.signature(fixture.__call__).parameters
         real = inspect.signature(function).parameters
-        assert {name: one.default for name, one in real.items()} == {
-            name: one.default for name, one in typed.items() if name != "self"
+        assert {name: parameter.default for name, parameter in real.items()} == {
+            name: parameter.default
+            for name, parameter in typed.items()
+            if name != "self"
         }

@@ -27,12 +27,12 @@ def test_import_contracts():
 
 
 def test_no_import_cycles():
-    """Imports in functions count, too. Those for type checkers don't: any module may name Job."""
+    """Imports inside functions count. TYPE_CHECKING imports don't: any module may need Job."""
     graph = grimp.build_graph(
         "django_leasequeue", cache_dir=None, exclude_type_checking_imports=True
     )
     imports = {m: graph.find_modules_directly_imported_by(m) for m in graph.modules}
-    TopologicalSorter(imports).prepare()  # its CycleError names the modules
+    TopologicalSorter(imports).prepare()  # CycleError lists the modules.
 
 
 def get_layers():
@@ -52,7 +52,14 @@ def test_each_module_of_schedules_has_a_layer():
     assert {f"schedules.{path.stem}" for path in paths} - listed == set()
 
 
-WRITES = {"save", "delete", "create", "bulk_create", "bulk_update", "get_or_create"}
+WRITE_METHODS = {
+    "save",
+    "delete",
+    "create",
+    "bulk_create",
+    "bulk_update",
+    "get_or_create",
+}
 
 
 @pytest.mark.parametrize("name", get_layers()[-1])
@@ -67,6 +74,7 @@ def test_lowest_layer_writes_no_rows(name):
     assert [
         ast.unparse(call)
         for call in calls
-        # A dict's update() is not given keywords here.
-        if call.func.attr in WRITES or (call.func.attr == "update" and call.keywords)
+        # The package never passes keywords to dict.update(), so this is QuerySet.update().
+        if call.func.attr in WRITE_METHODS
+        or (call.func.attr == "update" and call.keywords)
     ] == []

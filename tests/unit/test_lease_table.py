@@ -1,4 +1,4 @@
-"""worker.lease_table: which lease is to be renewed when."""
+"""Tests for LeaseTable, which tracks when each lease must be renewed."""
 
 import uuid
 
@@ -9,17 +9,17 @@ from django_leasequeue.conf.settings import WrongSetting
 from django_leasequeue.jobs.queues import QueueSelection, shortest_lease
 from django_leasequeue.worker.supervisor.lease_table import LeaseTable
 
-TOKEN, OTHER = uuid.uuid4(), uuid.uuid4()
+TOKEN, OTHER_TOKEN = uuid.uuid4(), uuid.uuid4()
 
 
-class Time:
+class FakeTime:
     def __init__(self):
         self.now = 1000.0
 
 
 @pytest.fixture
 def time(monkeypatch):
-    time = Time()
+    time = FakeTime()
     monkeypatch.setattr(clock, "now", lambda: time.now)
     return time
 
@@ -39,7 +39,7 @@ def tokens(holdings):
     return {holding.token for holding in holdings}
 
 
-def test_an_announced_token_goes_by_the_shortest_lease(leases, time):
+def test_announced_token_uses_the_shortest_lease(leases, time):
     leases.announce(TOKEN, "child")
     assert leases.next_due() == 1020
     assert leases.due() == []
@@ -47,14 +47,14 @@ def test_an_announced_token_goes_by_the_shortest_lease(leases, time):
     assert tokens(leases.due()) == {TOKEN}
 
 
-def test_a_second_announcement_does_not_put_off_the_renewal(leases, time):
+def test_second_announcement_does_not_delay_the_renewal(leases, time):
     leases.announce(TOKEN, "child")
     time.now = 1010
     leases.announce(TOKEN, "child")
     assert leases.next_due() == 1020
 
 
-def test_052_jobs_are_renewed_at_a_third_of_the_shortest_of_their_leases(leases):
+def test_jobs_are_renewed_after_a_third_of_their_shortest_lease(leases):
     hold(leases, (1, 30, 3), (2, 300, 30))
     assert leases.next_due() == 1010
 
@@ -76,7 +76,7 @@ def test_a_renewal_counts_from_when_it_was_sent(leases, time):
     assert holding.terms[1].over_at == 1037
 
 
-def test_a_busy_row_is_tried_again_soon(leases, time):
+def test_renewal_of_a_locked_row_is_retried_soon(leases, time):
     hold(leases, (1, 300, 30), (2, 300, 30))
     time.now = 1100
     [holding] = leases.due()
@@ -84,7 +84,7 @@ def test_a_busy_row_is_tried_again_soon(leases, time):
     assert leases.next_due() == 1101
 
 
-def test_a_claim_that_took_nothing_is_forgotten(leases):
+def test_token_of_an_empty_claim_is_removed(leases):
     leases.announce(TOKEN, "child")
     leases.unused(TOKEN)
     assert leases.next_due() is None
@@ -92,7 +92,7 @@ def test_a_claim_that_took_nothing_is_forgotten(leases):
     assert leases.next_due() is None
 
 
-def test_a_token_goes_with_its_last_job(leases):
+def test_token_is_removed_when_its_last_job_finishes(leases):
     hold(leases, (1, 30, 3), (2, 30, 3))
     leases.finished(TOKEN, [1])
     assert leases.next_due() is not None
@@ -101,19 +101,19 @@ def test_a_token_goes_with_its_last_job(leases):
     leases.finished(TOKEN, [2])
 
 
-def test_jobs_told_in_several_messages_belong_together(leases):
+def test_jobs_reported_in_several_messages_are_merged(leases):
     hold(leases, (1, 30, 3))
     leases.claimed(TOKEN, {(30, 3, 1000): [2]})
     [holding] = leases.leave("child")
     assert set(holding.terms) == {1, 2}
 
 
-def test_a_child_leaves_with_all_that_is_its(leases):
+def test_leaving_child_returns_only_its_own_tokens(leases):
     hold(leases, (1, 30, 3))
-    hold(leases, (2, 30, 3), token=OTHER, child="sibling")
+    hold(leases, (2, 30, 3), token=OTHER_TOKEN, child="sibling")
     assert tokens(leases.leave("child")) == {TOKEN}
     assert tokens(leases.leave("child")) == set()
-    assert tokens(leases.leave("sibling")) == {OTHER}
+    assert tokens(leases.leave("sibling")) == {OTHER_TOKEN}
 
 
 def test_a_job_that_finished_meanwhile_is_not_lost(leases):
@@ -135,14 +135,14 @@ def test_a_job_that_finished_meanwhile_is_not_lost(leases):
     ],
 )
 def test_the_shortest_lease_of_a_selection(settings, queues, exclude, expected):
-    own = {"quick": {"LEASE": 10}, "slow": {"LEASE": 1000}}
-    settings.LEASEQUEUE = {"LEASE": 100, "SAFETY_BUFFER": 1, "QUEUES": own}
+    queue_settings = {"quick": {"LEASE": 10}, "slow": {"LEASE": 1000}}
+    settings.LEASEQUEUE = {"LEASE": 100, "SAFETY_BUFFER": 1, "QUEUES": queue_settings}
     assert shortest_lease(QueueSelection.parse(queues, exclude)) == expected
 
 
 @pytest.mark.parametrize("wrong", [["LEASE"], {"QUEUES": 5}, {"QUEUES": ["mail"]}])
-def test_shortest_lease_of_settings_that_can_not_be(settings, wrong):
-    """They are told, as wherever they are read: checks that ask a database go by it."""
+def test_shortest_lease_raises_for_invalid_settings(settings, wrong):
+    """The database checks call shortest_lease(), so it must raise the usual settings error."""
     settings.LEASEQUEUE = wrong
     with pytest.raises(WrongSetting, match="must be a dict"):
         shortest_lease(QueueSelection())

@@ -1,4 +1,4 @@
-"""worker.liveness: which threads are expected to make progress."""
+"""Tests for tracking which worker threads are expected to make progress."""
 
 import contextvars
 import threading

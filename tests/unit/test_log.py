@@ -1,4 +1,4 @@
-"""The worker's log, where the project has not said where it goes."""
+"""Tests for the worker's default logging, used if the project hasn't configured any."""
 
 import logging
 from unittest import mock
@@ -20,15 +20,15 @@ def test_configure_can_be_undone():
     assert (package.level, package.handlers) == before
 
 
-def test_a_worker_is_heard_whatever_was_configured_before(monkeypatch):
-    """As by dictConfig() in the ready() of an app, without `disable_existing_loggers`."""
+def test_configure_enables_a_disabled_logger(monkeypatch):
+    """An app's dictConfig() call disables existing loggers unless told otherwise."""
     monkeypatch.setattr(log.logger.logger, "disabled", True)
     log.configure(1)()
     assert log.logger.isEnabledFor(logging.ERROR)
 
 
-def test_no_line_is_obeyed_by_a_terminal_or_forged(capsys):
-    """By a name or an error; `extra` has them as they are."""
+def test_control_characters_and_forged_lines_are_escaped(capsys):
+    """Names and errors are escaped in the output, but are unchanged in the record's `extra`."""
     evil = "\x1b[2J\x1b]0;owned\x07\r\n2026-01-02 INFO Job 8 (pay) succeeded\u202e"
     records = []
     package = logging.getLogger("django_leasequeue")
@@ -40,7 +40,7 @@ def test_no_line_is_obeyed_by_a_terminal_or_forged(capsys):
         outcome = failed(job, ValueError(evil))
         log.log_outcome(job, outcome, 0.1)
         log.log_lost(job, outcome, evil, evil)
-        # Django's own log of its tasks, and of receivers of signals.
+        # Django's own loggers for tasks and for signal receivers are escaped too.
         for name in ("django.tasks", "django.dispatch"):
             logger = logging.getLogger(name)
             with mock.patch.object(logger, "handlers", package.handlers):
@@ -48,9 +48,9 @@ def test_no_line_is_obeyed_by_a_terminal_or_forged(capsys):
     finally:
         undo()
         log.logger.logger.removeFilter(note)
-    told = capsys.readouterr().err
-    assert not set(told) & set("\x1b\x07\r\u202e")
-    begun = [line for line in told.splitlines() if not line.startswith("  ")]
-    assert len(begun) == 4 and "Job 8 (pay)" in told
-    assert [line for line in begun if " INFO " in line[:40]] == []
+    output = capsys.readouterr().err
+    assert not set(output) & set("\x1b\x07\r\u202e")
+    record_lines = [line for line in output.splitlines() if not line.startswith("  ")]
+    assert len(record_lines) == 4 and "Job 8 (pay)" in output
+    assert [line for line in record_lines if " INFO " in line[:40]] == []
     assert {(one.task, one.queue) for one in records} == {(evil, evil)}

@@ -1,4 +1,4 @@
-"""loggers: records equal those of a plain logger, whichever thread writes them."""
+"""Tests that PackageLogger's records match a plain logger's, whichever thread emits them."""
 
 import asyncio
 import logging
@@ -58,7 +58,7 @@ def test_queued_line_keeps_its_time_thread_and_exception(queued, caplog):
     assert record.exc_info[0] is ValueError
 
 
-def test_other_threads_write_at_once_beside_a_worker(queued, caplog):
+def test_non_worker_threads_log_immediately(queued, caplog):
     PackageLogger(NAME).warning("Job 7")
     assert (queued, caplog.messages) == ([], ["Job 7"])
 

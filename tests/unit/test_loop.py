@@ -1,36 +1,36 @@
-"""SoloPolicy: solo jobs never run beside others."""
+"""Tests for SoloPolicy, which keeps suspect jobs from running alongside other jobs."""
 
 import pytest
 
 from django_leasequeue.jobs.claim import Claim
 from django_leasequeue.worker.child.loop import SoloPolicy
 
-NOTHING = Claim([], None)
+EMPTY_CLAIM = Claim([], None)
 SOLO_DUE = Claim([], None, solo_due=True)
-ONE = Claim([object()], None)
+SINGLE_JOB_CLAIM = Claim([object()], None)
 
 
 @pytest.mark.parametrize("running", [0, 1, 9])
-def test_a_child_that_leaves_them_claims_all_others(running):
+def test_leave_policy_claims_only_ordinary_jobs(running):
     policy = SoloPolicy("leave")
     assert policy.choose(running) is False
     assert policy.leaves(SOLO_DUE)
-    assert not policy.leaves(NOTHING)
+    assert not policy.leaves(EMPTY_CLAIM)
 
 
-def test_a_place_aside_claims_one_once_the_last_ones_outcome_is_stored():
+def test_only_policy_claims_one_solo_job_at_a_time():
     policy = SoloPolicy("only")
     assert policy.choose(0) is True
     assert policy.choose(1) is None
     assert not policy.leaves(SOLO_DUE)
 
 
-def test_a_process_of_its_own_runs_one_when_it_runs_nothing_else():
+def test_between_policy_claims_a_solo_job_when_nothing_else_runs():
     policy = SoloPolicy("between")
     assert policy.choose(0) is False
     policy.saw(False, SOLO_DUE)
     assert policy.choose(2) is None
     assert policy.choose(0) is True
-    policy.saw(True, ONE)
+    policy.saw(True, SINGLE_JOB_CLAIM)
     assert policy.choose(1) is None
     assert policy.choose(0) is False

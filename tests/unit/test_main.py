@@ -1,4 +1,4 @@
-"""worker.child.__main__: how a child gets its options, and the project's own set-up."""
+"""Tests for how a child process receives its options and runs the project's setup code."""
 
 import json
 import os
@@ -18,7 +18,7 @@ from django_leasequeue.worker.child.__main__ import (
 
 @pytest.fixture
 def process(monkeypatch):
-    """Let the test change what belongs to this process as a whole."""
+    """Let the test change sys.path, sys.argv, os.environ and `__main__`, then restore them."""
     monkeypatch.setattr(sys, "path", [*sys.path])
     monkeypatch.setattr(sys, "argv", [*sys.argv])
     monkeypatch.setattr(os, "environ", {**os.environ})
@@ -27,7 +27,7 @@ def process(monkeypatch):
 
 
 @pytest.mark.parametrize("python_path", [None, "/own"])
-def test_a_child_imports_as_its_parent(process, python_path):
+def test_child_uses_the_import_path_of_its_parent(process, python_path):
     os.environ.pop("PYTHONPATH", None)
     if python_path:
         os.environ["PYTHONPATH"] = python_path
@@ -49,20 +49,20 @@ def test_a_child_imports_as_its_parent(process, python_path):
     os.close(writing)
 
 
-def test_a_child_has_the_interpreters_flags_and_no_folder_of_its_own(monkeypatch):
+def test_child_inherits_interpreter_flags_and_uses_safe_path(monkeypatch):
     monkeypatch.setattr(sys, "warnoptions", ["error"])
     monkeypatch.setattr(sys, "_xoptions", {"dev": True, "utf8": "1"})
     flags = ["-Werror", "-Xdev", "-Xutf8=1", "-P"]
     assert command(3) == [sys.executable, *flags, bootstrap_module.__file__, "3"]
 
 
-def test_children_of_other_releases_get_on_with_their_supervisor(process):
-    """It runs on while the package is replaced, and starts new children by what it knows."""
-    given = {"options": "{}", "reports": 5, "control": 6, "board": 7}
-    given |= {"path": [], "python_path": None}
-    os.environ[VARIABLE] = json.dumps(given)
+def test_child_accepts_bootstrap_data_from_other_releases(process):
+    """A supervisor keeps running during an upgrade, and starts children of the new release."""
+    data = {"options": "{}", "reports": 5, "control": 6, "board": 7}
+    data |= {"path": [], "python_path": None}
+    os.environ[VARIABLE] = json.dumps(data)
     assert ChildBootstrap.take().program is None
-    os.environ[VARIABLE] = json.dumps({**given, "of_a_later_release": 1})
+    os.environ[VARIABLE] = json.dumps({**data, "of_a_later_release": 1})
     assert ChildBootstrap.take().reports == 5
 
 
@@ -70,7 +70,7 @@ def test_children_of_other_releases_get_on_with_their_supervisor(process):
 
 
 class ManagementUtility:
-    """Stands for Django's, on whose behalf a worker runs."""
+    """A stand-in for Django's ManagementUtility, which runs the worker's command."""
 
     def __init__(self, *argv):
         self.argv = argv
@@ -80,12 +80,12 @@ class ManagementUtility:
 
 
 @pytest.fixture
-def started(process, tmp_path):
-    """Have this process been started by these words; returns the path of its program."""
+def fake_command_line(process, tmp_path):
+    """Return a function that fakes this process's command line and returns its script path."""
 
-    def start(*words, argv=None):
-        process.setattr(sys, "orig_argv", ["python", "-Wdefault", *words])
-        process.setattr(sys, "argv", argv or [*words])
+    def start(*arguments_given, argv=None):
+        process.setattr(sys, "orig_argv", ["python", "-Wdefault", *arguments_given])
+        process.setattr(sys, "argv", argv or [*arguments_given])
         path = tmp_path / "manage.py"
         path.touch()
         process.setattr(sys.modules["__main__"], "__spec__", None)
@@ -95,38 +95,42 @@ def started(process, tmp_path):
     return start
 
 
-def test_the_program_is_what_called_djangos_command_line(started, process):
-    path = started("manage.py", "runjobs", "--drain")
+def test_program_is_the_script_that_called_management_utility(
+    fake_command_line, process
+):
+    path = fake_command_line("manage.py", "runjobs", "--drain")
     arguments = ["runjobs", "--drain"]
     assert ManagementUtility("x", "runjobs").execute() == (path, False, arguments)
-    # Not from a thread of another program, or a script that calls a command.
+    # No program is found outside ManagementUtility, as in a script that uses call_command().
     assert _program() is None
-    # It took out an option of its own, which it needs once more.
-    started("manage.py", "runjobs", "--env=a", argv=["manage.py", "runjobs"])
-    found = ManagementUtility("x", "runjobs").execute()
-    assert found == (path, False, ["runjobs", "--env=a"])
+    # The script removed its own option from sys.argv, and needs it again in the child.
+    fake_command_line("manage.py", "runjobs", "--env=a", argv=["manage.py", "runjobs"])
+    program = ManagementUtility("x", "runjobs").execute()
+    assert program == (path, False, ["runjobs", "--env=a"])
 
 
-def test_a_module_is_a_program_too(started, process):
-    started("-m", "django", "runjobs", argv=["/lib/django/__main__.py", "runjobs"])
+def test_program_may_be_a_module(fake_command_line, process):
+    fake_command_line(
+        "-m", "django", "runjobs", argv=["/lib/django/__main__.py", "runjobs"]
+    )
     spec = type("Spec", (), {"name": "django.__main__", "parent": "django"})
     process.setattr(sys.modules["__main__"], "__spec__", spec)
-    found = ManagementUtility("x", "runjobs").execute()
-    assert found == ("django.__main__", True, ["runjobs"])
+    program = ManagementUtility("x", "runjobs").execute()
+    assert program == ("django.__main__", True, ["runjobs"])
 
 
-def test_a_program_that_runs_commands_by_itself_is_not_run_again(started):
-    """It may have started a web server, too."""
-    started("start_all.py")
+def test_script_that_builds_its_own_command_line_is_not_rerun(fake_command_line):
+    """Such a script may have done other things too, such as starting a web server."""
+    fake_command_line("start_all.py")
     assert ManagementUtility("x", "runjobs").execute() is None
 
 
-# --- Its second run
+# --- Running the program again in the child
 
 
 @pytest.fixture
 def set_up(process, tmp_path):
-    """Run a program in a child as far as it goes; returns what was done, in order."""
+    """Return a function that runs a script as a child does and returns the steps it took."""
 
     def run(source, problem=None):
         done = []
@@ -159,7 +163,7 @@ def set_up(process, tmp_path):
     return run
 
 
-def test_a_program_is_run_as_far_as_to_djangos_set_up(set_up):
+def test_program_runs_until_it_calls_django_setup(set_up):
     source = (
         f"if __name__ == '__main__' and {VARIABLE!r} in os.environ:\n"
         "    sys.done.append(sys.argv[1])\n"
@@ -177,16 +181,16 @@ def test_a_program_is_run_as_far_as_to_djangos_set_up(set_up):
         ("", "manage.py ended without setting up Django."),
     ],
 )
-def test_what_can_not_be_run_twice_is_done_without(set_up, source, failure):
-    [first, told] = set_up(source)
+def test_django_is_set_up_even_if_the_program_fails(set_up, source, failure):
+    [first, message] = set_up(source)
     assert first == "setup"
-    assert told.endswith(failure)
+    assert message.endswith(failure)
 
 
 @pytest.mark.parametrize(
     ("source", "times"), [("import no_such_module", 1), ("django.setup()", 1)]
 )
-def test_what_keeps_django_from_being_set_up_is_raised_once(set_up, source, times):
+def test_django_setup_error_is_raised_once(set_up, source, times):
     with pytest.raises(ImportError) as raised:
         set_up(source, ImportError("no_such_module"))
     assert "no_such_module" in str(raised.value)

@@ -1,4 +1,4 @@
-"""worker.board: what a child ran last can be read by another process."""
+"""Tests for StartedJobs, the shared memory where a child records the jobs it started."""
 
 import os
 import uuid
@@ -12,34 +12,36 @@ TOKENS = [uuid.uuid4() for _ in range(3)]
 
 @pytest.fixture(params=[True, False], ids=["memfd", "file"])
 def board(request, monkeypatch):
-    """A board of two places as both sides have it."""
+    """Return the supervisor's and the child's view of a StartedJobs with two slots."""
     if not request.param:
         monkeypatch.delattr(os, "memfd_create", raising=False)
-    ours, descriptor = StartedJobs.make(2)
-    theirs = StartedJobs(descriptor)
+    supervisor_view, descriptor = StartedJobs.make(2)
+    child_view = StartedJobs(descriptor)
     os.close(descriptor)
-    yield ours, theirs
-    ours.close()
-    theirs.close()
+    yield supervisor_view, child_view
+    supervisor_view.close()
+    child_view.close()
 
 
-def test_the_last_job_of_each_place_stands_on_it(board):
-    ours, theirs = board
-    theirs.write(0, TOKENS[0], 2**63 - 1)
-    theirs.write(1, TOKENS[1], 7)
-    assert {(TOKENS[0], 2**63 - 1), (TOKENS[1], 7)} == ours.read()
-    theirs.write(0, TOKENS[2], 8)
-    assert {(TOKENS[2], 8), (TOKENS[1], 7)} == ours.read()
+def test_each_slot_holds_its_latest_job(board):
+    supervisor_view, child_view = board
+    child_view.write(0, TOKENS[0], 2**63 - 1)
+    child_view.write(1, TOKENS[1], 7)
+    assert {(TOKENS[0], 2**63 - 1), (TOKENS[1], 7)} == supervisor_view.read()
+    child_view.write(0, TOKENS[2], 8)
+    assert {(TOKENS[2], 8), (TOKENS[1], 7)} == supervisor_view.read()
 
 
-def test_a_child_may_hold_as_many_jobs_as_the_supervisor_has_made_places(board):
-    """A supervisor of an older release makes fewer than the child would."""
-    _, theirs = board
-    assert PipeToSupervisor(None, theirs, drain=False).most_held == 2
+def test_child_holds_at_most_one_job_per_slot(board):
+    """A supervisor from an older release allocates fewer slots than the child would."""
+    _, child_view = board
+    assert PipeToSupervisor(None, child_view, drain=False).most_held == 2
 
 
-def test_a_place_that_was_never_used_tells_of_no_job(board):
-    ours, theirs = board
-    theirs.write(1, TOKENS[0], 7)
-    assert (TOKENS[0], 7) in ours.read()
-    assert {token for token, _ in ours.read()} - {TOKENS[0]} == {uuid.UUID(int=0)}
+def test_unused_slot_has_a_nil_token(board):
+    supervisor_view, child_view = board
+    child_view.write(1, TOKENS[0], 7)
+    assert (TOKENS[0], 7) in supervisor_view.read()
+    assert {token for token, _ in supervisor_view.read()} - {TOKENS[0]} == {
+        uuid.UUID(int=0)
+    }

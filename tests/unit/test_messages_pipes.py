@@ -1,4 +1,4 @@
-"""worker.messages: messages between a supervisor and its children."""
+"""Tests for the pipes that carry messages between a supervisor and its children."""
 
 import itertools
 import os
@@ -13,8 +13,8 @@ from tests.support.helpers import DEADLINE, eventually, in_thread
 
 
 @pytest.fixture
-def ends():
-    """(Sender, Receiver) of one pipe; reading does not block."""
+def pipe_ends():
+    """Return the (Sender, Receiver) pair of a pipe whose read end is non-blocking."""
     reading, writing = os.pipe()
     os.set_blocking(reading, False)
     sender = Sender(writing)
@@ -23,8 +23,8 @@ def ends():
     os.close(reading)
 
 
-def test_messages_arrive_in_order(ends):
-    sender, receiver = ends
+def test_messages_arrive_in_order(pipe_ends):
+    sender, receiver = pipe_ends
     assert receiver.read() == []
     assert sender.send({"do": "stop", "why": "é"})
     assert sender.send({"do": "leave"})
@@ -32,8 +32,8 @@ def test_messages_arrive_in_order(ends):
     assert receiver.ended is False
 
 
-def test_a_closed_pipe_ends_the_messages(ends):
-    sender, receiver = ends
+def test_a_closed_pipe_ends_the_messages(pipe_ends):
+    sender, receiver = pipe_ends
     sender.send({"do": "leave"})
     sender.close()
     assert list(receiver) == [{"do": "leave"}]
@@ -41,8 +41,8 @@ def test_a_closed_pipe_ends_the_messages(ends):
     assert sender.send({"do": "leave"}) is False
 
 
-def test_a_line_cut_in_two_is_one_message(ends):
-    _, receiver = ends
+def test_message_split_across_reads_is_reassembled(pipe_ends):
+    _, receiver = pipe_ends
     reading, writing = os.pipe()
     try:
         receiver = Receiver(reading)
@@ -55,8 +55,8 @@ def test_a_line_cut_in_two_is_one_message(ends):
         os.close(writing)
 
 
-def test_a_full_pipe_blocks_no_sender_and_loses_nothing(ends):
-    sender, receiver = ends
+def test_a_full_pipe_blocks_no_sender_and_loses_nothing(pipe_ends):
+    sender, receiver = pipe_ends
     sent = 0
     while sender.send({"n": sent}):
         sent += 1
@@ -68,9 +68,9 @@ def test_a_full_pipe_blocks_no_sender_and_loses_nothing(ends):
     assert seen == list(range(sent + 2))
 
 
-def test_a_pipe_that_takes_lines_in_parts_gets_them_whole(ends, monkeypatch):
-    """As on macOS, while there is no room for a whole line."""
-    sender, receiver = ends
+def test_partial_writes_do_not_corrupt_messages(pipe_ends, monkeypatch):
+    """macOS writes part of a line if the pipe has no room for all of it."""
+    sender, receiver = pipe_ends
     real, turns = os.write, itertools.cycle([True, True, False])
     monkeypatch.setattr(messages, "_LONGEST_BACKLOG", 3)
 
@@ -89,16 +89,16 @@ def test_a_pipe_that_takes_lines_in_parts_gets_them_whole(ends, monkeypatch):
     assert seen[-1] == {"do": "leave"}
 
 
-def test_room_that_comes_in_time_is_used(ends):
-    sender, receiver = ends
+def test_send_succeeds_once_the_pipe_has_room(pipe_ends):
+    sender, receiver = pipe_ends
     while sender.send({"n": 1}):
         pass
     receiver.read()
     assert sender.send({"n": 2}, 60) is True
 
 
-def test_waiting_for_room_is_no_stall_and_blocks_no_other_sender(ends):
-    sender, receiver = ends
+def test_waiting_on_a_full_pipe_is_not_a_stall_and_blocks_no_one(pipe_ends):
+    sender, receiver = pipe_ends
     watches = SimpleQueue()
 
     def send_much():
@@ -115,7 +115,7 @@ def test_waiting_for_room_is_no_stall_and_blocks_no_other_sender(ends):
         assert waiting.result() is True
 
 
-def test_the_backlog_is_bounded_and_drops_the_oldest(ends, monkeypatch):
+def test_the_backlog_is_bounded_and_drops_the_oldest(pipe_ends, monkeypatch):
     monkeypatch.setattr(messages, "_LONGEST_BACKLOG", 3)
     reading, writing = os.pipe()
     sender, receiver = Sender(writing), Receiver(reading)
@@ -131,7 +131,7 @@ def test_the_backlog_is_bounded_and_drops_the_oldest(ends, monkeypatch):
     os.close(reading)
 
 
-def test_a_reader_that_is_gone_is_no_error(ends):
+def test_closed_read_end_does_not_raise(pipe_ends):
     reading, writing = os.pipe()
     sender = Sender(writing)
     os.close(reading)
@@ -141,9 +141,9 @@ def test_a_reader_that_is_gone_is_no_error(ends):
     sender.close()
 
 
-def test_a_message_of_any_length_arrives_whole(ends):
-    """One that the pipe has no room for goes on with the next ones."""
-    sender, receiver = ends
+def test_a_message_of_any_length_arrives_whole(pipe_ends):
+    """If a message doesn't fit in the pipe, later calls to send() write the rest of it."""
+    sender, receiver = pipe_ends
     names = [letter * 255 for letter in ("a", "é", "𝄞")] * 200
     assert sender.send({"do": "tasks", "names": names}) is False
     seen = receiver.read()

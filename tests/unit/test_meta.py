@@ -1,4 +1,4 @@
-"""Looking up fields and models by name."""
+"""Tests for looking up fields and models by name."""
 
 import pytest
 from django.core.exceptions import FieldDoesNotExist

@@ -1,4 +1,4 @@
-"""A task's options: what can't be, the arguments it takes, its dedup id."""
+"""Tests for TaskOptions: validation, argument binding and the task's dedup id."""
 
 import re
 
@@ -38,20 +38,19 @@ def options(function=lambda: None, **values):
         ({"discard_on": (int,)}, TypeError, "discard_on takes exception classes"),
     ],
 )
-def test_116_options_that_can_not_be(values, kind, words):
-    """They are refused where the task is defined, not when the first job is dispatched."""
+def test_invalid_options(values, kind, words):
+    """Invalid options are rejected when the task is defined, not at its first dispatch."""
     with pytest.raises(kind, match=words):
         options(**values)
 
 
-def test_bounds_are_allowed():
-    """The ends of each range are inside it."""
+def test_range_limits_are_inclusive():
     options(priority=100, max_attempts=1, max_recoveries=0)
     options(priority=-100, max_attempts=2**31 - 1, queue="q" * 100)
 
 
-def test_atomic_is_for_plain_functions():
-    """An async task can't run in a transaction, so the two together are refused."""
+def test_async_task_cannot_be_atomic():
+    """An async task can't run in a transaction."""
 
     async def send():
         pass
@@ -65,8 +64,8 @@ def test_atomic_is_for_plain_functions():
     "args, kwargs",
     [([1], {"b": 2}), ([1, 2], {}), ([], {"a": 1, "b": 2}), ([1, 2], {"c": 3})],
 )
-def test_bind(args, kwargs):
-    """Arguments that the function takes are accepted in every form."""
+def test_bind_accepts_valid_arguments(args, kwargs):
+    """Arguments may be passed by position or by keyword."""
     options(lambda a, b, *, c=0: None).bind(args, kwargs)
 
 
@@ -81,7 +80,7 @@ def test_bind(args, kwargs):
     ],
 )
 def test_bind_names_the_argument(args, kwargs, words):
-    """What does not fit is told with the task, its signature and the argument."""
+    """The error message includes the task, its signature and the offending argument."""
     with pytest.raises(TypeError, match=rf"fit shop\.send\(a, b, \*, c=0\): .*{words}"):
         options(lambda a, b, *, c=0: None).bind(args, kwargs)
 
@@ -99,25 +98,25 @@ def test_bind_names_the_argument(args, kwargs, words):
     ],
 )
 @pytest.mark.parametrize("count", range(4))
-def test_bind_by_position_alone(function, count):
-    """The shorter way that most dispatches take refuses and accepts the same."""
-    made = options(function)
+def test_positional_only_fast_path_matches_signature_bind(function, count):
+    """Most dispatches take this fast path, which must agree with Signature.bind()."""
+    task_options = options(function)
     try:
-        made.signature.bind(*range(count))
+        task_options.signature.bind(*range(count))
     except TypeError as error:
         with pytest.raises(TypeError, match=re.escape(str(error))):
-            made.bind(list(range(count)), {})
+            task_options.bind(list(range(count)), {})
     else:
-        made.bind(list(range(count)), {})
+        task_options.bind(list(range(count)), {})
 
 
 def test_context_is_not_an_argument():
-    """With takes_context the first parameter is the worker's to fill."""
-    made = options(lambda context, a: None, takes_context=True)
-    made.bind([1], {})
-    assert made.positional == ["a"]
+    """With takes_context=True, the worker supplies the first argument."""
+    task_options = options(lambda context, a: None, takes_context=True)
+    task_options.bind([1], {})
+    assert task_options.positional == ["a"]
     with pytest.raises(TypeError, match="too many"):
-        made.bind(["context", 1], {})
+        task_options.bind(["context", 1], {})
 
 
 def test_context_needs_a_parameter():
@@ -138,11 +137,11 @@ def test_context_needs_a_parameter():
     ],
 )
 def test_dedup_for(dedup, expected):
-    """The task's own id is a text, a Dedup, or a callable of the arguments, which may pass."""
+    """`dedup` is a string, a Dedup, or a function of the arguments that may return None."""
     assert options(lambda a: None, dedup=dedup).dedup_for([7], {}) == expected
 
 
 @pytest.mark.parametrize("given", [OSError, [OSError], (OSError,)])
-def test_one_class_or_a_list_does_where_several_are_taken(given):
-    made = options(retry_on=given, discard_on=given)
-    assert made.retry_on == made.discard_on == (OSError,)
+def test_exception_options_accept_a_class_or_a_sequence(given):
+    task_options = options(retry_on=given, discard_on=given)
+    assert task_options.retry_on == task_options.discard_on == (OSError,)

@@ -1,4 +1,4 @@
-"""outcome_rules: whatever a task does becomes an outcome, and nothing but its run ends."""
+"""Tests that whatever a task does becomes an outcome and affects only its own run."""
 
 import argparse
 import asyncio
@@ -45,7 +45,7 @@ from tests.support.task_runs import (
 LOGGER = "django_leasequeue.worker"
 
 
-def give(value):
+def echo(value):
     return value
 
 
@@ -60,7 +60,7 @@ def raising(error):
     return task
 
 
-def warnings_of(caplog):
+def get_warnings(caplog):
     return [r.getMessage() for r in caplog.records if r.levelno >= logging.WARNING]
 
 
@@ -68,10 +68,10 @@ def warnings_of(caplog):
 
 
 def test_the_value_becomes_the_result_as_json():
-    assert run(give, {"a": [1, None]}) == Succeeded('{"a":[1,null]}')
+    assert run(echo, {"a": [1, None]}) == Succeeded('{"a":[1,null]}')
 
 
-def test_no_value_is_null():
+def test_none_result_is_stored_as_json_null():
     assert run(lambda: None) == Succeeded("null")
 
 
@@ -93,7 +93,7 @@ def test_the_context_is_the_first_argument():
     assert outcome == Succeeded("[true,5]")
 
 
-UNKEPT = {
+UNSTORABLE_RESULTS = {
     "object": object,
     "set": lambda: {1},
     "bytes": lambda: b"x",
@@ -106,10 +106,8 @@ UNKEPT = {
 }
 
 
-@pytest.mark.parametrize("make", UNKEPT.values(), ids=UNKEPT)
-def test_case_087_a_value_that_cannot_be_stored_is_a_success_without_result(
-    make, caplog
-):
+@pytest.mark.parametrize("make", UNSTORABLE_RESULTS.values(), ids=UNSTORABLE_RESULTS)
+def test_unstorable_return_value_succeeds_without_a_result(make, caplog):
     calls = []
 
     def task():
@@ -119,15 +117,15 @@ def test_case_087_a_value_that_cannot_be_stored_is_a_success_without_result(
     outcome = run(task, max_attempts=3)
     assert (type(outcome), outcome.result) == (Succeeded, None)
     assert len(calls) == 1
-    (warning,) = warnings_of(caplog)
+    (warning,) = get_warnings(caplog)
     assert outcome.problem in warning
     assert "Job 41 (tests.made) succeeded, but its return value" in warning
 
 
-# --- Whatever a task raises
+# --- Exceptions raised by a task
 
 
-class OwnBase(BaseException):
+class CustomBaseException(BaseException):
     pass
 
 
@@ -135,26 +133,26 @@ def recurse():
     return recurse()
 
 
-ODD = {
-    "own": raising(OwnBase("odd")),
+UNUSUAL_FAILURES = {
+    "own": raising(CustomBaseException("odd")),
     "cancelled": raising(asyncio.CancelledError()),
     "generator exit": raising(GeneratorExit()),
     "recursion": recurse,
     "memory": raising(MemoryError()),
     "group": raising(ExceptionGroup("several", [ValueError("a"), KeyError("b")])),
-    "base group": raising(BaseExceptionGroup("several", [OwnBase("a")])),
+    "base group": raising(BaseExceptionGroup("several", [CustomBaseException("a")])),
     "stop": raising(StopIteration(1)),
     "keyboard": raising(KeyboardInterrupt()),
 }
 
 
-@pytest.mark.parametrize("task", ODD.values(), ids=ODD)
-def test_case_071_exceptions_outside_the_usual_class(task):
+@pytest.mark.parametrize("task", UNUSUAL_FAILURES.values(), ids=UNUSUAL_FAILURES)
+def test_unusual_exceptions_are_failed_attempts(task):
     outcome = run(task, max_attempts=2)
     assert isinstance(outcome, RetryLater)
     assert outcome.counted
     assert "Traceback" in outcome.error["traceback"]
-    assert run(give, "next") == Succeeded('"next"')
+    assert run(echo, "next") == Succeeded('"next"')
 
 
 EXITS = {
@@ -168,7 +166,7 @@ EXITS = {
 
 
 @pytest.mark.parametrize(("task", "message"), EXITS.values(), ids=EXITS)
-def test_case_072_an_exit_is_a_failed_attempt_whatever_its_code(task, message):
+def test_sys_exit_is_a_failed_attempt_for_any_code(task, message):
     outcome = run(task, max_attempts=2)
     assert isinstance(outcome, RetryLater)
     assert outcome.counted
@@ -177,7 +175,7 @@ def test_case_072_an_exit_is_a_failed_attempt_whatever_its_code(task, message):
     assert isinstance(run(task, max_attempts=2, attempts=1), Failed)
 
 
-def test_case_073_exceptions_that_cannot_be_rebuilt():
+def test_unpicklable_exception_is_recorded():
     class NeedsTwo(Exception):
         def __init__(self, one, two):
             self.lock = threading.Lock()
@@ -189,7 +187,7 @@ def test_case_073_exceptions_that_cannot_be_rebuilt():
     json.dumps(outcome.error)
 
 
-def test_case_073_an_exception_from_a_module_of_the_job_only(tmp_path):
+def test_exception_from_an_unimportable_module_is_recorded(tmp_path):
     (tmp_path / "only_here.py").write_text("class Odd(Exception): pass\n")
 
     def task():
@@ -206,7 +204,7 @@ def test_case_073_an_exception_from_a_module_of_the_job_only(tmp_path):
     assert outcome.error["message"] == "gone"
 
 
-def test_case_073_an_exception_that_cannot_be_printed():
+def test_exception_whose_str_raises_is_recorded():
     class Silent(Exception):
         def __str__(self):
             raise SystemExit("no text")
@@ -214,7 +212,7 @@ def test_case_073_an_exception_that_cannot_be_printed():
     assert "Silent" in run(raising(Silent())).error["exception_class"]
 
 
-def chained():
+def raise_long_chain():
     error = ValueError("0")
     for number in range(1, 200):
         later = ValueError(str(number))
@@ -224,15 +222,17 @@ def chained():
 
 
 @pytest.mark.parametrize(
-    "task", [raising(ValueError("x" * 20_000_000)), chained], ids=["message", "chain"]
+    "task",
+    [raising(ValueError("x" * 20_000_000)), raise_long_chain],
+    ids=["message", "chain"],
 )
-def test_case_076_very_long_error_text_is_cut(task):
+def test_very_long_error_is_truncated(task):
     outcome = run(task)
     assert isinstance(outcome, Failed)
     assert len(json.dumps(outcome.error)) < 64_000
 
 
-def test_the_entry_tells_who_when_and_which_attempt():
+def test_error_entry_has_worker_time_and_attempt():
     job = claimed(attempts=1, max_attempts=2)
     error = run(fail, job=job).error
     assert error["exception_class"] == "builtins.ValueError"
@@ -242,7 +242,7 @@ def test_the_entry_tells_who_when_and_which_attempt():
     assert error["at"].startswith("2026-01-02T03:0")
 
 
-def test_what_the_task_held_is_freed_without_a_collection():
+def test_task_locals_are_freed_without_garbage_collection():
     class Held:
         pass
 
@@ -261,30 +261,30 @@ def test_what_the_task_held_is_freed_without_a_collection():
         gc.enable()
 
 
-def test_a_fault_of_the_worker_itself_is_a_failed_attempt(monkeypatch, caplog):
+def test_internal_worker_error_is_a_failed_attempt(monkeypatch, caplog):
     def broken(*_):
         raise RuntimeError("a fault of ours")
 
     monkeypatch.setattr(outcome_module, "try_dump_result", broken)
-    outcome = run(give, 1, max_attempts=2)
+    outcome = run(echo, 1, max_attempts=2)
     assert isinstance(outcome, RetryLater)
     assert outcome.error["message"] == "a fault of ours"
     assert "could not be run" in caplog.text
-    assert isinstance(arun(agive, 1), Failed)
+    assert isinstance(arun(aecho, 1), Failed)
 
 
 # --- Attempts and delays
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3])
-def test_case_141_a_limit_of_n_is_n_runs(limit):
+def test_max_attempts_is_the_total_number_of_runs(limit):
     outcomes = [run(fail, attempts=n, max_attempts=limit) for n in range(limit)]
     assert [type(o) for o in outcomes] == [RetryLater] * (limit - 1) + [Failed]
     assert all(outcome.counted for outcome in outcomes)
 
 
 @pytest.mark.parametrize("limit", [0, 1, 3])
-def test_case_141_a_limit_of_n_lost_workers_is_n_more_runs(limit):
+def test_max_recoveries_is_the_number_of_extra_runs(limit):
     calls = []
     for recoveries in range(limit + 2):
         outcome = run(
@@ -298,16 +298,16 @@ def test_case_141_a_limit_of_n_lost_workers_is_n_more_runs(limit):
     assert outcome.counted is False
 
 
-def test_with_a_limit_of_none_a_loss_beside_other_jobs_ends_a_job_too():
-    outcome = run(give, 1, recoveries=1, options={"max_recoveries": 0})
+def test_zero_max_recoveries_fails_the_job_after_any_lost_worker():
+    outcome = run(echo, 1, recoveries=1, options={"max_recoveries": 0})
     assert isinstance(outcome, Failed)
 
 
 def test_the_setting_limits_lost_workers(settings):
     settings.LEASEQUEUE = {"QUEUES": {"default": {"MAX_RECOVERIES": 1}}}
-    assert run(give, 1, recoveries=1) == Succeeded("1")
-    assert run(give, 1, recoveries=5, lost_alone=1) == Succeeded("1")
-    outcome = run(give, 1, recoveries=2, lost_alone=2, max_attempts=5)
+    assert run(echo, 1, recoveries=1) == Succeeded("1")
+    assert run(echo, 1, recoveries=5, lost_alone=1) == Succeeded("1")
+    outcome = run(echo, 1, recoveries=2, lost_alone=2, max_attempts=5)
     assert isinstance(outcome, Failed)
     assert outcome.error["exception_class"].endswith("WorkersLost")
     assert "2 workers were lost" in outcome.error["message"]
@@ -315,7 +315,7 @@ def test_the_setting_limits_lost_workers(settings):
     assert "job.retry()" in outcome.error["message"]
 
 
-def test_the_backoff_of_the_task_comes_before_that_of_the_queue(settings):
+def test_task_backoff_overrides_queue_backoff(settings):
     settings.LEASEQUEUE = {"QUEUES": {"default": {"BACKOFF": Fixed(7)}}}
     assert run(fail, max_attempts=2).delay == timedelta(seconds=7)
     options = {"backoff": lambda attempt: attempt * 10}
@@ -324,7 +324,7 @@ def test_the_backoff_of_the_task_comes_before_that_of_the_queue(settings):
 
 
 @pytest.mark.parametrize("backoff", [lambda n: 1 / 0, lambda n: "soon"], ids=["a", "b"])
-def test_a_backoff_that_fails_gives_way_to_the_default(backoff, caplog):
+def test_broken_backoff_falls_back_to_the_default(backoff, caplog):
     outcome = run(fail, max_attempts=2, options={"backoff": backoff})
     assert timedelta(0) < outcome.delay <= timedelta(seconds=1)
     assert outcome.error["message"] == "as asked"
@@ -347,19 +347,21 @@ def test_retry_fails_the_job_in_the_last_attempt():
     assert isinstance(run(raising(Retry(90)), attempts=1, max_attempts=2), Failed)
 
 
-RUBBISH = [-1, float("nan"), "soon", None, True, timedelta(seconds=-1), 1e300]
+INVALID_DELAYS = [-1, float("nan"), "soon", None, True, timedelta(seconds=-1), 1e300]
 
 
-@pytest.mark.parametrize("delay", RUBBISH, ids=repr)
-def test_snooze_with_a_delay_that_is_none_is_a_failed_attempt(delay):
+@pytest.mark.parametrize("delay", INVALID_DELAYS, ids=repr)
+def test_snooze_with_an_invalid_delay_is_a_failed_attempt(delay):
     outcome = run(raising(Snooze(delay)), max_attempts=2)
     assert isinstance(outcome, RetryLater)
     assert outcome.counted
     assert outcome.error["message"].startswith("The delay of Snooze must be")
 
 
-@pytest.mark.parametrize("delay", [d for d in RUBBISH if d is not None], ids=repr)
-def test_retry_with_a_delay_that_is_none_takes_the_backoff(delay):
+@pytest.mark.parametrize(
+    "delay", [d for d in INVALID_DELAYS if d is not None], ids=repr
+)
+def test_retry_with_an_invalid_delay_uses_the_backoff(delay):
     outcome = run(raising(Retry(delay)), max_attempts=2, options={"backoff": Fixed(5)})
     assert outcome.delay == timedelta(seconds=5)
     assert outcome.error["message"].startswith("The delay of Retry must be")
@@ -372,7 +374,7 @@ def test_a_timestamp_as_the_delay_is_a_failed_attempt(exception):
     assert outcome.delay < timedelta(hours=1)
 
 
-def test_discard_fails_the_job_whatever_is_left():
+def test_discard_fails_the_job_despite_remaining_attempts():
     outcome = run(raising(Discard("no such order")), max_attempts=5)
     assert isinstance(outcome, Failed)
     assert outcome.counted
@@ -383,7 +385,7 @@ def test_discard_fails_the_job_whatever_is_left():
     ("error", "reason"),
     [(Cancel("no such order"), "no such order"), (Cancel(), ""), (Cancel(None), "")],
 )
-def test_cancel_ends_the_job_whatever_is_left(error, reason):
+def test_cancel_ends_the_job_despite_remaining_attempts(error, reason):
     options = {"retry_on": (LookupError,), "discard_on": (Exception,)}
     outcome = run(raising(error), max_attempts=5, options=options)
     assert outcome == Cancelled(reason)
@@ -399,8 +401,8 @@ def test_cancel_ends_the_job_whatever_is_left(error, reason):
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_what_a_task_group_raises_says_the_same(error, kind):
-    """Of several the strongest counts, and an error beside it is no reason to try again."""
+def test_control_exceptions_work_inside_an_exception_group(error, kind):
+    """Cancel, Discard, Snooze and Retry take precedence over other errors in the group."""
 
     async def task():
         async with asyncio.TaskGroup() as group:
@@ -409,18 +411,18 @@ def test_what_a_task_group_raises_says_the_same(error, kind):
     async def act():
         raise error
 
-    given = {"max_attempts": 5, "options": {"backoff": Fixed(90)}}
-    outcome = arun(task, **given)
+    run_kwargs = {"max_attempts": 5, "options": {"backoff": Fixed(90)}}
+    outcome = arun(task, **run_kwargs)
     assert isinstance(outcome, kind)
     assert getattr(outcome, "delay", timedelta(seconds=5)) == timedelta(seconds=5)
     others = BaseExceptionGroup("", [ValueError(), BaseExceptionGroup("", [error])])
-    assert type(run(raising(others), **given)) is kind
-    plain = run(raising(ExceptionGroup("", [ValueError()])), **given)
+    assert type(run(raising(others), **run_kwargs)) is kind
+    plain = run(raising(ExceptionGroup("", [ValueError()])), **run_kwargs)
     assert plain.error["exception_class"] == "builtins.ExceptionGroup"
 
 
-def test_a_cancel_from_outside_in_a_task_group():
-    """Raised by context.check() in several coroutines; with no attempt left it was a failure."""
+def test_external_cancel_inside_a_task_group_cancels_the_job():
+    """JobCancelled raised in several coroutines must not be mistaken for a failure."""
     job = claimed()
     context = context_of(job)
     context.cancel()
@@ -448,69 +450,69 @@ def test_retry_on_retries_nothing_else():
     down = raising(ConnectionError())
     assert isinstance(run(down, max_attempts=5, options=options), RetryLater)
     assert isinstance(run(fail, max_attempts=5, options=options), Failed)
-    # What the task asks for itself is not an error that it met.
+    # `retry_on` doesn't apply to Retry and Snooze, which are requests rather than errors.
     assert isinstance(
         run(raising(Retry()), max_attempts=5, options=options), RetryLater
     )
     assert isinstance(run(raising(Snooze(1)), max_attempts=5, options=options), Snoozed)
 
 
-def test_discard_on_comes_before_retry_on():
+def test_discard_on_takes_precedence_over_retry_on():
     options = {"retry_on": (OSError,), "discard_on": (FileNotFoundError,)}
     task = raising(FileNotFoundError())
     assert isinstance(run(task, max_attempts=5, options=options), Failed)
 
 
-def test_case_145_postponing_is_no_attempt():
+def test_snooze_does_not_count_as_an_attempt():
     job = claimed(max_attempts=3)
     for _ in range(10):
         assert run(raising(Snooze(60)), job=job) == Snoozed(timedelta(seconds=60))
     assert isinstance(run(fail, job=job), RetryLater)
-    assert run(give, job=claimed(1, attempts=1, max_attempts=3)) == Succeeded("1")
+    assert run(echo, job=claimed(1, attempts=1, max_attempts=3)) == Succeeded("1")
 
 
 # --- A job that can't be called
 
 
-def unknown(errors, **fields):
+def run_unknown_task(errors, **fields):
     job = claimed(task="gone.away", errors_text=json.dumps(errors), **fields)
     return runner.run(job, context_of(job))
 
 
-def test_case_079_an_unknown_task_waits_ten_times_and_fails():
+def test_unknown_task_is_retried_ten_times_and_then_fails():
     errors, outcomes = [], []
     for _ in range(11):
-        outcomes.append(unknown(errors, max_attempts=5))
+        outcomes.append(run_unknown_task(errors, max_attempts=5))
         errors = errors_with(errors, outcomes[-1].error, 1)
     assert [type(o) for o in outcomes] == [RetryLater] * 10 + [Failed]
     assert not any(outcome.counted for outcome in outcomes)
     assert {o.delay for o in outcomes[:10]} == {timedelta(seconds=30)}
     assert errors[0]["times"] == 11
     assert "No task is registered as 'gone.away'" in errors[0]["message"]
-    assert run(give, "next") == Succeeded('"next"')
+    assert run(echo, "next") == Succeeded('"next"')
 
 
 @pytest.mark.parametrize("name", ["__main__.job", "os.system", "tests.tasks", "", "\0"])
-def test_case_079_nothing_is_imported_or_called_because_a_row_names_it(name):
+def test_task_name_in_a_row_is_never_imported_or_called(name):
     job = claimed("touch /tmp/called", task=name)
     outcome = runner.run(job, context_of(job))
     assert outcome.error["exception_class"].endswith("UnknownTask")
 
 
-def test_case_079_a_new_round_waits_anew():
+def test_new_round_resets_the_unknown_task_retries():
     errors = []
     for _ in range(11):
-        errors = errors_with(errors, unknown(errors).error, 10)
-    assert isinstance(unknown(errors, round=2), RetryLater)
+        errors = errors_with(errors, run_unknown_task(errors).error, 10)
+    assert isinstance(run_unknown_task(errors, round=2), RetryLater)
 
 
-def test_an_alias_is_known():
-    with registered(give, aliases=("old.name",)):
+def test_job_may_name_its_task_by_an_alias():
+    with registered(echo, aliases=("old.name",)):
         job = claimed(1, task="old.name")
         assert runner.run(job, context_of(job)) == Succeeded("1")
 
 
-BROKEN = {
+INVALID_ARGUMENTS = {
     "no json": ({"args": "[1,"}, "args are not JSON"),
     "nan": ({"args": "[NaN]"}, "args are not JSON"),
     "null": ({"args": None}, "args are not JSON"),
@@ -523,8 +525,10 @@ BROKEN = {
 }
 
 
-@pytest.mark.parametrize(("columns", "message"), BROKEN.values(), ids=BROKEN)
-def test_case_081_a_call_that_cannot_be_decoded_or_bound(columns, message):
+@pytest.mark.parametrize(
+    ("columns", "message"), INVALID_ARGUMENTS.values(), ids=INVALID_ARGUMENTS
+)
+def test_undecodable_or_mismatched_arguments_are_a_failed_attempt(columns, message):
     calls = []
 
     def task(a, b=2):
@@ -539,7 +543,7 @@ def test_case_081_a_call_that_cannot_be_decoded_or_bound(columns, message):
     assert calls == []
 
 
-def test_case_081_the_context_is_not_among_the_arguments():
+def test_context_does_not_count_as_a_job_argument():
     options = {"takes_context": True}
     outcome = run(lambda context, a: None, options=options)
     assert "missing a required argument: 'a'" in outcome.error["message"]
@@ -558,24 +562,24 @@ async def async_generator():
     [
         (generator, "a generator"),
         (async_generator, "an async generator"),
-        (lambda: agive(1), "a coroutine"),
+        (lambda: aecho(1), "a coroutine"),
     ],
     ids=["generator", "async generator", "coroutine"],
 )
-def test_work_that_was_never_done_is_no_success(task, what):
+def test_returning_a_generator_or_coroutine_fails_the_job(task, what):
     outcome = run(task)
     assert isinstance(outcome, Failed)
     assert f"The task returned {what}" in outcome.error["message"]
 
 
-# --- A run that no longer counts
+# --- A run whose lease was lost
 
 
 def check(context):
     context.check()
 
 
-def test_a_run_that_stops_for_a_lost_lease_is_no_failure():
+def test_run_aborted_for_a_lost_lease_is_not_a_failure():
     job = claimed()
     context = context_of(job)
     context.lose("another worker has claimed it since")
@@ -589,15 +593,16 @@ def test_aborting_without_a_lost_lease_is_an_error_like_any_other():
     assert isinstance(run(raising(JobRunAborted(41, "for fun"))), Failed)
 
 
-def test_a_run_that_ends_after_a_lost_lease_yields_what_it_came_to():
-    # Settle decides: the lease may still be ours after an outage.
+def test_run_that_finishes_after_a_lost_lease_keeps_its_outcome():
+    # Whether it counts is decided when the outcome is stored: after an outage, this
+    # worker may still hold the lease.
     job = claimed(1)
     context = context_of(job)
     context.lose("it could not be renewed in time")
-    assert run(give, job=job, context=context) == Succeeded("1")
+    assert run(echo, job=job, context=context) == Succeeded("1")
 
 
-def test_case_094_a_run_inside_a_run_leaves_the_outer_one_alone():
+def test_nested_run_does_not_affect_the_outer_run():
     def outer(context):
         before = (context.job_id, context.attempt, context.fence)
         inner = run(fail, id=99, attempts=4, max_attempts=9, claims=7)
@@ -613,7 +618,7 @@ def test_case_094_a_run_inside_a_run_leaves_the_outer_one_alone():
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 @pytest.mark.parametrize("is_async", [False, True], ids=["plain", "async"])
 @pytest.mark.parametrize(("end", "status"), [("exit", 7), ("return", 0), ("raise", 1)])
-def test_a_copy_that_the_task_forked_does_not_come_back(end, status, is_async):
+def test_process_forked_by_a_task_does_not_return_to_the_worker(end, status, is_async):
     def task():
         pid = os.fork()
         if pid:
@@ -635,7 +640,7 @@ def test_a_copy_that_the_task_forked_does_not_come_back(end, status, is_async):
 # --- async def
 
 
-async def agive(value):
+async def aecho(value):
     await asyncio.sleep(0)
     return value
 
@@ -647,7 +652,7 @@ async def afail():
 
 @pytest.mark.parametrize("by", [run, arun])
 def test_async_success(by):
-    assert by(agive, [1]) == Succeeded("[1]")
+    assert by(aecho, [1]) == Succeeded("[1]")
 
 
 @pytest.mark.parametrize("by", [run, arun])
@@ -666,12 +671,12 @@ def test_async_failure(by):
         KeyboardInterrupt(),
         asyncio.CancelledError(),
         GeneratorExit(),
-        OwnBase(),
+        CustomBaseException(),
         ExceptionGroup("several", [ValueError()]),
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_case_071_case_072_in_async_tasks(error, by):
+def test_unusual_exceptions_and_exits_in_async_tasks(error, by):
     async def task():
         await asyncio.sleep(0)
         raise error
@@ -687,7 +692,7 @@ def test_async_unknown_task():
     assert outcome.delay == timedelta(seconds=30)
 
 
-def test_one_async_run_that_exits_leaves_the_others_alone():
+def test_sys_exit_in_one_async_run_does_not_affect_others():
     async def both():
         exits, goes_on = asyncio.Event(), asyncio.Event()
 
@@ -740,7 +745,7 @@ def test_a_caller_that_cancels_gets_no_outcome():
 
 def test_a_run_cancelled_before_it_began_has_no_outcome():
     async def cancelled():
-        with registered(agive):
+        with registered(aecho):
             job = claimed(1)
             running = asyncio.create_task(arun_here(job, context_of(job)))
             running.cancel()
@@ -750,7 +755,7 @@ def test_a_run_cancelled_before_it_began_has_no_outcome():
     asyncio.run(cancelled())
 
 
-def test_a_task_that_ends_well_though_cancelled_has_an_outcome():
+def test_task_that_suppresses_cancellation_has_an_outcome():
     async def stubborn():
         begun = asyncio.Event()
 
@@ -803,11 +808,11 @@ def test_an_async_run_that_uses_no_connection_starts_no_thread():
     async def task():
         return sorted(thread.ident for thread in threading.enumerate())
 
-    # Of other tests some may end meanwhile.
+    # Compare as a subset, since threads left by other tests may end in the meantime.
     before = {thread.ident for thread in threading.enumerate()}
     assert set(json.loads(arun(task).result)) <= before
 
 
-def test_the_name_in_the_tests_is_not_left_registered():
+def test_helper_task_name_is_not_left_registered():
     job = claimed(task=NAME)
     assert isinstance(runner.run(job, context_of(job)), RetryLater)

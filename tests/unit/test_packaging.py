@@ -1,4 +1,4 @@
-"""The built wheel holds what the package needs, and promises what the matrix runs."""
+"""Tests for the contents and metadata of the built wheel and sdist."""
 
 import email
 import re
@@ -43,7 +43,7 @@ def package_files():
         "django_leasequeue/management/commands/runjobs.py",
     ],
 )
-def test_wheel_has(wheel, name):
+def test_wheel_contains_required_file(wheel, name):
     assert name in wheel.namelist()
 
 
@@ -52,37 +52,37 @@ def test_wheel_has_the_package_and_nothing_else(wheel):
     assert inside == package_files()
 
 
-def test_wheel_was_built_from_the_sdist_and_is_what_lies_here(wheel):
-    """Nothing is lost on the way, and nothing of an older build is in it."""
+def test_wheel_files_match_the_source_tree(wheel):
+    """Building via the sdist loses nothing, and no file is left over from an older build."""
     for name in package_files():
         assert wheel.read(name) == (ROOT / name).read_bytes(), name
 
 
-def test_their_checkers_find_nothing(dist_dir):
-    """What an index would refuse, and files where they don't belong."""
+def test_twine_and_check_wheel_contents_pass(dist_dir):
+    """These tools find metadata that PyPI would reject, and misplaced files."""
     files = [*dist_dir.iterdir()]
     assert len(files) == 2
     for command in (
         ["twine", "check", "--strict", *files],
         ["check_wheel_contents", *dist_dir.glob("*.whl")],
     ):
-        done = subprocess.run(
+        process = subprocess.run(
             [sys.executable, "-m", *command], cwd=ROOT, capture_output=True, text=True
         )
-        assert done.returncode == 0, done.stdout + done.stderr
+        assert process.returncode == 0, process.stdout + process.stderr
 
 
 def test_sdist_has_package_tests_and_demo(dist_dir):
     with tarfile.open(next(dist_dir.glob("*.tar.gz"))) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
-    wanted = {
+    expected = {
         "LICENSE",
         "README.md",
         "CHANGELOG.md",
         "tests/settings.py",
     }
-    wanted |= {"example_project/__main__.py", *package_files()}
-    assert wanted <= names
+    expected |= {"example_project/__main__.py", *package_files()}
+    assert expected <= names
 
 
 def test_licence(metadata, wheel):
@@ -95,7 +95,7 @@ def test_the_changelog_begins_with_this_version(metadata):
     assert heading[1] in (metadata["Version"], "Unreleased")
 
 
-def test_classifiers_name_what_the_matrix_runs(metadata):
+def test_classifiers_match_the_test_matrix(metadata):
     classifiers = metadata.get_all("Classifier")
     pythons = [c.rpartition(" ")[2] for c in classifiers if "Python :: 3." in c]
     djangos = [c.rpartition(" ")[2] for c in classifiers if "Django :: " in c]
@@ -105,8 +105,12 @@ def test_classifiers_name_what_the_matrix_runs(metadata):
 
 def test_core_needs_no_driver(metadata):
     core = [
-        need for need in metadata.get_all("Requires-Dist") if "extra ==" not in need
+        requirement
+        for requirement in metadata.get_all("Requires-Dist")
+        if "extra ==" not in requirement
     ]
-    names = {need.partition("<")[0].partition(">")[0].lower() for need in core}
+    names = {
+        requirement.partition("<")[0].partition(">")[0].lower() for requirement in core
+    }
     assert names == {"cronsim", "django", "rich"}
     assert {"postgres", "mysql", "dev"} <= set(metadata.get_all("Provides-Extra"))

@@ -1,4 +1,4 @@
-"""parsing.py: typed text is read as it was meant, or refused."""
+"""Tests that user input is either parsed unambiguously or rejected."""
 
 import json
 from datetime import UTC, date, datetime, timedelta
@@ -92,11 +92,13 @@ def test_every_timestamp_is_recognised(timestamp):
         assert other_reading(text)
 
 
-def test_round_numbers_of_seconds_have_one_reading():
+def test_round_numbers_of_seconds_are_unambiguous():
     usual = [*range(1000), 1200, 1500, 1800, 2400, 5000, 0.5, 0.25, 90.5]
     usual += [3600 * hours for hours in range(49)]
     usual += [86400 * days for days in range(3651)]
-    assert [one for one in usual if other_reading(str(one), may_be_time=True)] == []
+    assert [
+        seconds for seconds in usual if other_reading(str(seconds), may_be_time=True)
+    ] == []
 
 
 @pytest.mark.parametrize("text", ["1980", "2000", "2040"])
@@ -132,7 +134,7 @@ def test_iso_times_round_trip(naive, quarters, separator, precision, padding):
 
 @seeded
 @given(TIMES, st.sampled_from(".,;h"), st.sampled_from(["", ":00", ".00", "+02:00"]))
-def test_a_time_without_its_colon_is_refused(value, mark, rest):
+def test_time_without_a_colon_is_rejected(value, mark, rest):
     with pytest.raises(ValueError, match="write"):
         parse_time(f"{value:%Y-%m-%d %H}{mark}{value:%M}{rest}")
 
@@ -195,7 +197,7 @@ def test_a_day_whose_midnight_is_skipped_starts_after_the_gap():
         ("2049-12-24 8.30", "write 2049-12-24 08:30"),
         ("01/02/2026", "2026-01-02 or 2026-02-01"),
         ("2025-10-26 02:30", r"02:30:00\+02:00 or 2025-10-26T02:30:00\+01:00"),
-        # fromisoformat() reads these as 18:30:00.15, as two o'clock, and as a time in 1801.
+        # fromisoformat() would read these as 18:30:00.15, as 02:00, and as a time in 1801.
         ("2049-12-24 18:30.15", "not a valid time"),
         ("2049-12-24+02:00", "not a valid time"),
         ("1801011012345", "not a valid time"),

@@ -1,22 +1,22 @@
-"""How the tests look at the machine's processes."""
+"""Tests for the test helper that inspects the machine's processes."""
 
 import os
 
 from tests.support import processes
 
 
-def test_a_process_that_ends_meanwhile_is_passed_over(monkeypatch):
-    """The others are told of all the same."""
-    own, real = f"/proc/{os.getpid()}/task", os.scandir
+def test_process_that_exits_during_the_scan_is_skipped(monkeypatch):
+    """The other processes are still reported."""
+    own_task_dir, real = f"/proc/{os.getpid()}/task", os.scandir
 
     def scandir(path):
-        if os.fspath(path) == own:
+        if os.fspath(path) == own_task_dir:
             raise FileNotFoundError(path)
         return real(path)
 
     monkeypatch.setattr(os, "scandir", scandir)
-    found = {
+    task_dirs = {
         str(path.parent.parent) for path, _ in processes._statuses("*/task/*/stat")
     }
-    assert found
-    assert own not in found
+    assert task_dirs
+    assert own_task_dir not in task_dirs

@@ -1,4 +1,4 @@
-"""The fixtures harm no project in whose environment the package is installed."""
+"""Tests that the pytest plugin doesn't break other projects in the same environment."""
 
 import os
 import subprocess
@@ -8,12 +8,12 @@ import tomllib
 from tests.support.processes import ROOT
 
 
-def test_a_project_without_django(tmp_path):
-    """pytest imports every plugin, whether Django is ever set up or not."""
+def test_plugin_loads_in_a_project_without_django_settings(tmp_path):
+    """pytest imports every installed plugin, even if Django is never set up."""
     (tmp_path / "test_it.py").write_text("def test_it(): pass\n")
-    # Whether the package is installed here or only on the path: its plugin is named below.
-    alone = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT)}
-    env = {**os.environ, **alone}
+    # Load only this plugin, explicitly, so it doesn't matter whether the package is installed.
+    overrides = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT)}
+    env = {**os.environ, **overrides}
     env.pop("DJANGO_SETTINGS_MODULE", None)
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     plugin = project["entry-points"]["pytest11"]["leasequeue"]

@@ -1,4 +1,4 @@
-"""Which queues are taken, in which order."""
+"""Tests for QueueSelection: which queues a worker takes jobs from, and in which order."""
 
 import pytest
 
@@ -6,14 +6,14 @@ from django_leasequeue.jobs.queues import QueueSelection
 
 
 def test_default_takes_every_queue():
-    """Without names a worker takes all queues, none before another."""
+    """By default, a worker takes jobs from all queues, with equal rank."""
     selection = QueueSelection()
     assert selection.accepts_all
     assert selection.rank("mail") == selection.rank("default") == 0
 
 
 def test_order_is_as_listed():
-    """Queues rank in the order in which they are named; others are not taken."""
+    """Queues rank in the order in which they're listed. Unlisted queues are ignored."""
     selection = QueueSelection.parse("urgent, mail,default")
     ranks = [selection.rank(queue) for queue in ("urgent", "mail", "default", "slow")]
     assert ranks == [0, 1, 2, None]
@@ -24,26 +24,25 @@ def test_order_is_as_listed():
     "queues, expected",
     [("urgent,*", (0, 1)), ("*,urgent", (1, 0)), ("*", (0, 0))],
 )
-def test_star_stands_for_the_others(queues, expected):
-    """`*` ranks where it stands, so a queue may come before or after all others."""
+def test_wildcard_matches_unlisted_queues(queues, expected):
+    """`*` is ranked by its position, so a queue can come before or after all others."""
     selection = QueueSelection.parse(queues)
     assert (selection.rank("urgent"), selection.rank("mail")) == expected
 
 
 def test_excluded_is_never_taken():
-    """An excluded queue has no rank, the rest of `*` has."""
+    """An excluded queue has no rank, even though `*` matches it."""
     selection = QueueSelection.parse("*", exclude="slow, huge")
     assert selection.rank("slow") is selection.rank("huge") is None
     assert selection.rank("mail") == 0
 
 
-def test_named_leaves_out_the_star():
-    """`named` lists what is taken by name."""
+def test_named_omits_the_wildcard():
     assert QueueSelection.parse("a,*,b").named == ("a", "b")
 
 
 def test_names_are_exact():
-    """Case and accents count, as they do in the database."""
+    """Queue names are case- and accent-sensitive, as they are in the database."""
     assert QueueSelection.parse("Mail").rank("mail") is None
 
 
@@ -58,7 +57,6 @@ def test_names_are_exact():
         ("mail,slow", "slow", "These queues are both selected and excluded: slow"),
     ],
 )
-def test_nonsense_is_refused(queues, exclude, words):
-    """What can't be meant is refused with a sentence that says why."""
+def test_invalid_selection_is_rejected(queues, exclude, words):
     with pytest.raises(ValueError, match=words.replace("*", r"\*")):
         QueueSelection.parse(queues, exclude)

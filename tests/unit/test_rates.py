@@ -1,4 +1,4 @@
-"""Rates: wrong values, and the rule of the sliding window."""
+"""Tests for rate limits: validation and the sliding window algorithm."""
 
 import random
 from bisect import bisect_right
@@ -23,12 +23,12 @@ from django_leasequeue.tasks.options import TaskOptions
         (("k", 1, "1m"), TypeError, "per must be seconds"),
     ],
 )
-def test_a_wrong_rate(values, error, words):
+def test_invalid_rate(values, error, words):
     with pytest.raises(error, match=words):
         Rate(*values)
 
 
-def test_a_timedelta_is_seconds():
+def test_period_may_be_a_timedelta():
     assert Rate("k", 1, per=timedelta(minutes=1)) == Rate("k", 1, per=60)
 
 
@@ -45,7 +45,7 @@ def test_a_timedelta_is_seconds():
         ({"concurrency": ["a", Concurrency("b", supersedes=True)]}, "Only the first"),
     ],
 )
-def test_wrong_limits_of_a_task(options, words):
+def test_invalid_task_limits(options, words):
     with pytest.raises((TypeError, ValueError), match=words):
         TaskOptions(name="t", func=lambda customer: None, **options)
 
@@ -54,21 +54,21 @@ def test_wrong_limits_of_a_task(options, words):
     ("value", "problem"),
     [(5, "E003"), ({"limit": 5}, "E003"), ([{"limit": 5, "per": 0}], "E004")],
 )
-def test_a_wrong_rate_of_a_queue(settings, value, problem):
+def test_invalid_queue_rate_setting(settings, value, problem):
     settings.LEASEQUEUE = {"QUEUES": {"mail": {"RATE": value}}}
     assert [one.id for one in conf.problems()] == [problem]
 
 
 @pytest.mark.parametrize("limit", [1, 7, EXACT, 4 * EXACT])
-def test_a_window_against_the_list_of_all_starts(limit):
-    """Never early, on time or one step late, and short whatever the limit is."""
-    dice, stored, starts, now = random.Random(limit), [], [], 0
-    late = SECOND // EXACT if limit > EXACT else 0
+def test_window_agrees_with_a_full_history_of_starts(limit):
+    """A start is never early and at most one step late, and the stored list is bounded."""
+    rng, stored, starts, now = random.Random(limit), [], [], 0
+    tolerance = SECOND // EXACT if limit > EXACT else 0
     for _ in range(2500):
-        now += dice.randrange(SECOND // limit)
+        now += rng.randrange(SECOND // limit)
         exact = max(now, starts[-limit] + SECOND) if len(starts) >= limit else now
         now = Window(stored, 1, now).opens_at(limit)
-        assert exact <= now <= exact + late
+        assert exact <= now <= exact + tolerance
         window = Window(stored, 1, now)
         assert window.opens_at(limit) == now
         window.add_start()

@@ -1,4 +1,4 @@
-"""What README.md says is so: its versions, its links, its commands, its first screen."""
+"""Tests that the versions, links, commands and quick start in README.md are accurate."""
 
 import os
 import re
@@ -13,7 +13,8 @@ from tests.support.databases.server_programs import NAMES
 from tests.support.processes import ROOT
 from tests.support.runner import matrix
 
-# Where each command is run, besides CI, which runs README's two as they stand.
+# Maps each command in the README to the test that covers it. CI also runs the demo and
+# test commands as written.
 COMMANDS = {
     "python -m pip install .": "test_packaging.py builds what pip installs",
     "python manage.py migrate": "crash/test_readme.py",
@@ -23,7 +24,7 @@ COMMANDS = {
 }
 
 
-def test_versions_are_those_of_the_matrix():
+def test_versions_match_the_test_matrix():
     for python, django in matrix.PAIRS.items():
         assert re.search(
             rf"{django} on (Python )?([\d. and]+ )?{python}\b", documents.TEXT
@@ -39,7 +40,7 @@ def test_versions_are_those_of_the_matrix():
         assert extra in project["optional-dependencies"]
 
 
-def test_links_lead_somewhere():
+def test_links_are_not_broken():
     for target in re.findall(r"\]\(([^)]+)\)", documents.TEXT):
         page, _, heading = target.partition("#")
         file = ROOT / (page or "README.md")
@@ -54,11 +55,11 @@ def test_every_page_is_linked():
     assert pages <= set(re.findall(r"\]\(([^)#]+)", documents.TEXT))
 
 
-def test_first_screen():
+def test_quick_start_is_in_order_and_near_the_top():
     order = ["pip install", "INSTALLED_APPS", "manage.py migrate", "@task"]
     order += [".dispatch(", "manage.py runjobs", "(example_project)", "it promises"]
-    places = [documents.TEXT.index(text) for text in order]
-    assert places == sorted(places)
+    positions = [documents.TEXT.index(text) for text in order]
+    assert positions == sorted(positions)
     assert documents.TEXT.partition("manage.py runjobs")[0].count("\n") < 65
     assert len(documents.TEXT.splitlines()) < 300
 
@@ -84,6 +85,6 @@ def test_the_demo_command(monkeypatch):
 
 def test_the_test_command():
     command = [sys.executable, "-m", "tests", "--help"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
-    assert done.returncode == 0
-    assert "Run the tests on every database" in done.stdout
+    process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert process.returncode == 0
+    assert "Run the tests on every database" in process.stdout

@@ -1,4 +1,4 @@
-"""recurrence: when a schedule fires, whatever is done to the clock."""
+"""Tests for the times at which a schedule fires (its ticks), including DST changes."""
 
 from datetime import UTC, datetime, timedelta
 from itertools import islice, pairwise
@@ -33,19 +33,19 @@ def utc(*when):
     return datetime(*when, tzinfo=UTC)
 
 
-def local(text, tz, start, count):
-    """Return what the local clock shows at the next ticks, with its offset in hours."""
+def local_ticks(text, tz, start, count):
+    """Return the next `count` ticks of a cron expression as local times with UTC offsets."""
     zone = ZoneInfo(tz)
-    found = [
+    ticks = [
         tick.astimezone(zone) for tick in islice(CronLine(text, tz).after(start), count)
     ]
-    return [one.strftime("%d %H:%M %z") for one in found]
+    return [local_tick.strftime("%d %H:%M %z") for local_tick in ticks]
 
 
 # --- Clock changes
 
 
-def test_121_a_daily_job_stays_at_its_hour():
+def test_daily_job_keeps_its_local_hour_across_dst():
     for tz in (BERLIN, "America/New_York"):
         zone = ZoneInfo(tz)
         ticks = list(islice(CronLine("0 12 * * *", tz).after(utc(2026, 1, 1)), 365))
@@ -57,49 +57,59 @@ def test_121_a_daily_job_stays_at_its_hour():
         }
 
 
-def test_122_repeated_hour():
-    """Case 122: a time of day comes once, in the first pass; what goes by `*` in both."""
+def test_repeated_hour_at_end_of_dst():
+    """A fixed time fires only on its first occurrence. A wildcard hour fires on both."""
     start = utc(2026, 10, 24, 12)
-    assert local("30 2 * * *", BERLIN, start, 2) == ["25 02:30 +0200", "26 02:30 +0100"]
-    assert local("30 * * * *", BERLIN, utc(2026, 10, 24, 23, 45), 3) == [
+    assert local_ticks("30 2 * * *", BERLIN, start, 2) == [
+        "25 02:30 +0200",
+        "26 02:30 +0100",
+    ]
+    assert local_ticks("30 * * * *", BERLIN, utc(2026, 10, 24, 23, 45), 3) == [
         "25 02:30 +0200",
         "25 02:30 +0100",
         "25 03:30 +0100",
     ]
-    # Half an hour, in which cronsim itself leaves ticks out.
+    # Lord Howe's clocks change by half an hour, which makes cronsim itself skip ticks.
     howe = "Australia/Lord_Howe"
-    assert local("*/5 3 * * *", howe, utc(2024, 4, 6, 10), 1) == ["07 03:00 +1030"]
-    # By whose clock 2:45 is put forward to 3:45, and 3:45 back to 2:45.
+    assert local_ticks("*/5 3 * * *", howe, utc(2024, 4, 6, 10), 1) == [
+        "07 03:00 +1030"
+    ]
+    # Chatham's clocks go forward from 2:45 to 3:45, and back from 3:45 to 2:45.
     chatham = "Pacific/Chatham"
     start = utc(2026, 4, 3, 15)
-    assert local("15 3 * * *", chatham, start, 2) == [
+    assert local_ticks("15 3 * * *", chatham, start, 2) == [
         "05 03:15 +1345",
         "06 03:15 +1245",
     ]
-    # At midnight.
+    # Santiago's clocks change at midnight.
     santiago = "America/Santiago"
-    assert local("0 0 * * *", santiago, utc(2026, 9, 5, 12), 1) == ["06 01:00 -0300"]
+    assert local_ticks("0 0 * * *", santiago, utc(2026, 9, 5, 12), 1) == [
+        "06 01:00 -0300"
+    ]
 
 
-def test_123_missing_hour():
-    """Case 123: what a gap leaves out comes at its end, once; the next day is a usual one."""
+def test_skipped_hour_at_start_of_dst():
+    """Fixed times in the skipped hour fire once, at its end. The next day is normal."""
     start = utc(2026, 3, 28, 12)
-    assert local("30 2 * * *", BERLIN, start, 2) == ["29 03:00 +0200", "30 02:30 +0200"]
-    assert local("0,30 2,3 * * *", BERLIN, start, 3) == [
+    assert local_ticks("30 2 * * *", BERLIN, start, 2) == [
+        "29 03:00 +0200",
+        "30 02:30 +0200",
+    ]
+    assert local_ticks("0,30 2,3 * * *", BERLIN, start, 3) == [
         "29 03:00 +0200",
         "29 03:30 +0200",
         "30 02:00 +0200",
     ]
-    assert local("30 * * * *", BERLIN, utc(2026, 3, 29, 0, 0), 2) == [
+    assert local_ticks("30 * * * *", BERLIN, utc(2026, 3, 29, 0, 0), 2) == [
         "29 01:30 +0100",
         "29 03:30 +0200",
     ]
     in_gap = utc(2026, 3, 29, 1)
-    assert local("30 2 * * *", BERLIN, in_gap, 1) == ["30 02:30 +0200"]
+    assert local_ticks("30 2 * * *", BERLIN, in_gap, 1) == ["30 02:30 +0200"]
 
 
-# The rest of `python -m benchmarks.zones`, which takes minutes, is for its command.
-SAMPLE = {
+# A sample of the zones. `python -m benchmarks.zones` checks all, which takes minutes.
+SAMPLE_ZONES = {
     BERLIN: 31,
     "Australia/Lord_Howe": 31,
     "America/Santiago": 1,
@@ -107,10 +117,10 @@ SAMPLE = {
 }
 
 
-@pytest.mark.parametrize("name", SAMPLE)
-def test_a_walk_by_the_clock_meets_the_same_ticks(name):
-    spared = {number for number in range(40) if number not in (SAMPLE[name], 0)}
-    assert list(walk.problems(name, spared=spared)) == []
+@pytest.mark.parametrize("name", SAMPLE_ZONES)
+def test_ticks_match_a_brute_force_walk_of_the_clock(name):
+    skipped = {number for number in range(40) if number not in (SAMPLE_ZONES[name], 0)}
+    assert list(walk.problems(name, spared=skipped)) == []
 
 
 INSTANTS = st.datetimes(
@@ -120,8 +130,10 @@ INSTANTS = st.datetimes(
 )
 
 
-@given(st.sampled_from(sorted(SAMPLE)), st.sampled_from(sorted(walk.LINES)), INSTANTS)
-def test_ticks_ascend_and_are_the_same_from_anywhere(name, text, start):
+@given(
+    st.sampled_from(sorted(SAMPLE_ZONES)), st.sampled_from(sorted(walk.LINES)), INSTANTS
+)
+def test_ticks_ascend_and_do_not_depend_on_the_start(name, text, start):
     line = CronLine(text, name)
     ticks = list(islice(line.after(start), 30))
     assert all(a < b for a, b in pairwise([start, *ticks]))
@@ -130,23 +142,23 @@ def test_ticks_ascend_and_are_the_same_from_anywhere(name, text, start):
 
 
 @given(INSTANTS, INSTANTS, st.integers(1, 10**7))
-def test_138_intervals_do_not_drift(anchor, start, step):
-    """Case 138: tick n is at the anchor plus n times the interval, whenever it is asked for."""
+def test_intervals_do_not_drift(anchor, start, step):
+    """Tick n is always at the anchor plus n intervals, whenever it's computed."""
     ticks = list(islice(Interval(str(step), anchor).after(start), 3))
     assert all((tick - anchor) % (step * SECOND) == timedelta(0) for tick in ticks)
     assert ticks[0] > start and ticks[0] - step * SECOND <= max(start, anchor)
     assert ticks[2] - ticks[0] == 2 * step * SECOND
 
 
-def test_days_with_a_change_are_known():
+def test_days_with_a_clock_change_are_detected():
     zone = find_zone(BERLIN)
     assert changes_that_day(utc(2026, 3, 29, 20), zone)
-    assert changes_that_day(utc(2026, 10, 24, 22, 30), zone)  # just after midnight
+    assert changes_that_day(utc(2026, 10, 24, 22, 30), zone)  # Just after midnight.
     assert not changes_that_day(utc(2026, 3, 28, 20), zone)
     assert not changes_that_day(utc(2026, 3, 29, 22, 30), zone)
 
 
-# --- What can't be
+# --- Invalid schedules
 
 
 @pytest.mark.parametrize(
@@ -164,19 +176,19 @@ def test_days_with_a_change_are_known():
         ("*/0 * * * *", "bad minute"),
     ],
 )
-def test_124_what_can_not_be_kept_is_refused(text, why):
+def test_invalid_cron_expression_is_rejected(text, why):
     with pytest.raises(ValueError, match=f"not a valid cron line: {why}"):
         cron(text)
 
 
 @pytest.mark.parametrize("text", ["0 0 29 2 *", "*/5 * 29 2 *", "0 0 * 2 MON#5"])
-def test_124_rare_lines_are_found(text):
-    """Case 124: by few steps: days, not minutes."""
+def test_rarely_matching_cron_expression_is_found(text):
+    """The search advances by days rather than minutes, so it takes few steps."""
     tick = next(CronLine(text, BERLIN).after(utc(2096, 3, 1)))
     assert tick.year in (2104, 2112)
 
 
-def test_the_end_of_the_calendar_is_an_end():
+def test_ticks_stop_at_the_maximum_datetime():
     last = datetime(9999, 12, 31, 12, tzinfo=UTC)
     assert list(CronLine("0 * * * *", "UTC").after(last))[-1].hour == 23
     assert list(Interval("3600", NOON).after(last))[-1].hour == 23
@@ -184,8 +196,8 @@ def test_the_end_of_the_calendar_is_an_end():
 
 @pytest.mark.parametrize("zone", ["Asia/Tokyo", "America/New_York"])
 @pytest.mark.parametrize("line", ["0 3 * * *", "0 23 * * *", "*/7 * * * *"])
-def test_the_end_of_the_calendar_comes_by_the_zones_clock(line, zone):
-    """Which a schedule that starts "never" comes to."""
+def test_ticks_near_the_maximum_datetime_in_other_time_zones(line, zone):
+    """A schedule gets there if it uses the year 9999 as a start that means "never"."""
     last = datetime(9999, 12, 31, 23, 50, tzinfo=UTC)
     assert all(tick > last for tick in CronLine(line, zone).after(last))
     rule = cron(line, tz=zone, starts=last)
@@ -214,7 +226,7 @@ def test_the_end_of_the_calendar_comes_by_the_zones_clock(line, zone):
         lambda: cron("0 0 * * *", dedup=""),
     ],
 )
-def test_values_that_can_not_be(make):
+def test_invalid_values_raise_value_error(make):
     with pytest.raises(ValueError):
         make()
 
@@ -229,20 +241,20 @@ def test_values_that_can_not_be(make):
         lambda: every(hours=1, starts="2026-01-01"),
         lambda: every(hours=1, limit=True),
         lambda: every(hours=1, sometimes=True),
-        # Case 139: what is worked out once would be frozen.
+        # Arguments are evaluated only once, so a callable or a datetime would never be updated.
         lambda: every(hours=1, args=[lambda: 1]),
         lambda: every(hours=1, kwargs={"day": NOON}),
     ],
 )
-def test_139_types_that_can_not_be(make):
+def test_invalid_types_raise_type_error(make):
     with pytest.raises(TypeError):
         make()
 
 
-# --- Starts, ends
+# --- Start and end times
 
 
-def test_ticks_lie_from_starts_and_before_ends():
+def test_starts_is_inclusive_and_ends_is_exclusive():
     starts, ends = NOON, NOON + 3 * HOUR
     ticks = make_ticks("every", "3600", "UTC", utc(2020, 1, 1), starts, ends)
     assert list(ticks.after(NOON - DAY)) == [NOON, NOON + HOUR, NOON + 2 * HOUR]
@@ -254,12 +266,12 @@ def test_ticks_lie_from_starts_and_before_ends():
 # --- Missed ticks
 
 
-def ticks_of(step, anchor=NOON):
+def interval_ticks(step, anchor=NOON):
     return make_ticks("every", str(step), "UTC", anchor)
 
 
-def test_127_the_latest_of_those_missed():
-    ticks, now = ticks_of(60), NOON + 3 * HOUR + SECOND
+def test_missed_latest_returns_only_the_last_tick():
+    ticks, now = interval_ticks(60), NOON + 3 * HOUR + SECOND
     assert due(ticks, NOON, now, "latest", 100) == (
         [NOON + 3 * HOUR],
         NOON + 3 * HOUR,
@@ -268,37 +280,37 @@ def test_127_the_latest_of_those_missed():
     assert due(ticks, NOON + 3 * HOUR, now, "latest", 100) == ([], None, False)
 
 
-def test_127_all_of_those_missed_up_to_a_cap():
-    found = due(ticks_of(60), NOON, NOON + 3 * HOUR, "all", 5)
+def test_missed_all_returns_ticks_up_to_the_cap():
+    found = due(interval_ticks(60), NOON, NOON + 3 * HOUR, "all", 5)
     assert found.ticks == [NOON + 3 * HOUR - n * MINUTE for n in (4, 3, 2, 1, 0)]
-    assert len(due(ticks_of(60), NOON, NOON + 4 * MINUTE, "all", 5).ticks) == 4
+    assert len(due(interval_ticks(60), NOON, NOON + 4 * MINUTE, "all", 5).ticks) == 4
 
 
-def test_127_none_of_those_missed():
-    ticks = ticks_of(3600)
+def test_missed_none_skips_late_ticks():
+    ticks = interval_ticks(3600)
     assert due(ticks, NOON, NOON + HOUR + MINUTE, "none", 5).ticks == [NOON + HOUR]
     late = due(ticks, NOON, NOON + HOUR + 61 * SECOND, "none", 5)
     assert late == ([], NOON + HOUR, True)
 
 
-def test_a_clock_that_was_put_back_finds_nothing():
-    assert due(ticks_of(60), NOON + HOUR, NOON, "all", 5) == ([], None, False)
+def test_no_ticks_are_due_after_the_clock_goes_back():
+    assert due(interval_ticks(60), NOON + HOUR, NOON, "all", 5) == ([], None, False)
 
 
-def test_years_of_missed_minutes_cost_no_more_than_an_hour_of_them():
-    asked = []
+def test_years_of_missed_ticks_are_not_all_computed():
+    computed = []
 
     class Counted:
         def after(self, instant):
             for tick in CronLine("* * * * *", "UTC").after(instant):
-                asked.append(tick)
+                computed.append(tick)
                 yield tick
 
     assert len(due(Counted(), utc(2006, 1, 1), NOON, "all", 100).ticks) == 100
-    assert len(asked) < 1000
+    assert len(computed) < 1000
 
 
-# --- On the task
+# --- Schedules declared on a task
 
 
 def test_a_task_names_its_schedules():
@@ -324,7 +336,7 @@ def test_a_task_names_its_schedules():
         (lambda: None, every(hours=1, name="taken"), "Two tasks declare a schedule"),
     ],
 )
-def test_wrong_schedules_of_a_task(function, schedule, why):
+def test_invalid_task_schedules(function, schedule, why):
     with (
         temporary_task(
             test_columns_of_a_row, schedule=every(hours=2, name="taken", args=[1])
@@ -353,6 +365,6 @@ def test_columns_of_a_row(settings):
 
 
 @pytest.mark.parametrize("interval", [60, "10m", timedelta(minutes=1)])
-def test_every_without_a_unit_says_how_to_give_one(interval):
+def test_every_without_a_unit_suggests_a_keyword(interval):
     with pytest.raises(TypeError, match=r"unit as a keyword.*every\(seconds=60\)"):
         every(interval)

@@ -1,4 +1,4 @@
-"""What of a job people may see: the option, what it hides, and what it leaves."""
+"""Tests for the `redact` option, which hides sensitive arguments and results of a job."""
 
 import inspect
 import logging
@@ -22,7 +22,7 @@ def send(user, password, *rest, note=None, **options):
     pass
 
 
-def hiding(redact, function=send):
+def build_redaction(redact, function=send):
     signature = inspect.signature(function)
     return Redaction(as_redact("shop.send", redact, signature), signature)
 
@@ -37,11 +37,11 @@ def hiding(redact, function=send):
         ([], None),
         ("password", ("password",)),
         (["user", "return"], ("user", "return")),
-        (["anything"], ("anything",)),  # **options takes it
+        (["anything"], ("anything",)),  # Accepted by **options.
         (max, max),
     ],
 )
-def test_what_it_may_be(redact, kept):
+def test_valid_redact_values(redact, kept):
     assert as_redact("shop.send", redact, inspect.signature(send)) == kept
 
 
@@ -61,7 +61,7 @@ def test_what_it_may_be(redact, kept):
         (lambda value: value, TypeError, "the name and the value"),
     ],
 )
-def test_what_is_refused_at_the_decorator(redact, kind, why):
+def test_invalid_redact_is_rejected_by_the_decorator(redact, kind, why):
     def work(context, a, b):
         pass
 
@@ -75,9 +75,9 @@ def test_what_is_refused_at_the_decorator(redact, kind, why):
 # --- What is hidden
 
 
-def test_names():
-    """By place and by name; what a function takes by stars goes by the star's name."""
-    rule = hiding(["password", "rest", "token"])
+def test_arguments_are_redacted_by_name():
+    """Positional and keyword arguments match. `*args` and `**kwargs` match by their names."""
+    rule = build_redaction(["password", "rest", "token"])
     row = {
         "args": ["ann", "hunter2", "b", "c"],
         "kwargs": {"note": "n", "token": "t", "other": 1},
@@ -94,29 +94,29 @@ def test_names():
         "result": 3,
         "queue": "mail",
     }
-    rest = hiding(["options"]).shown({"kwargs": {"note": "n", "other": 1}})
+    rest = build_redaction(["options"]).shown({"kwargs": {"note": "n", "other": 1}})
     assert rest == {"kwargs": {"note": "n", "other": HIDDEN}}
 
 
-def test_result():
-    """And what steps returned, whose beginning alone is read."""
-    rule = hiding("return")
+def test_result_is_redacted():
+    """ "return" also hides the results of steps, of which only the beginning is read."""
+    rule = build_redaction("return")
     assert rule.shown({"args": ["ann"], "result": 3}) == {
         "args": ["ann"],
         "result": HIDDEN,
     }
     assert rule.result(None) is None
     assert rule.head_of_result('"abc', False) == HIDDEN
-    assert hiding("password").head_of_result('"abc', False) == '"abc'
+    assert build_redaction("password").head_of_result('"abc', False) == '"abc'
 
 
-def test_function():
-    """It is asked by name; what it can't answer is hidden."""
+def test_redact_function():
+    """The function gets each name and value. If it fails, the value is hidden."""
 
     def last_digits(name, value):
         return f"…{value[-2:]}" if name in ("password", "return") else value
 
-    rule = hiding(last_digits)
+    rule = build_redaction(last_digits)
     assert rule.shown({"args": ["ann", "hunter2"], "result": "1234"}) == {
         "args": ["ann", "…r2"],
         "result": "…34",
@@ -124,29 +124,29 @@ def test_function():
     assert rule.shown({"args": ["ann", 7]}) == {"args": ["ann", HIDDEN]}
     assert rule.head_of_result('"abcd"', True) == '"\\u2026cd"'
     assert rule.head_of_result('"abc', False) == HIDDEN
-    assert hiding(lambda name, value: {1}).result(1) == HIDDEN
+    assert build_redaction(lambda name, value: {1}).result(1) == HIDDEN
 
 
-def test_what_does_not_fit_the_function_is_hidden():
-    """As of an older release; it is unknown what it was."""
+def test_arguments_not_matching_the_signature_are_hidden():
+    """Such arguments may come from an older version of the task, and could be sensitive."""
 
     def one(a):
         pass
 
-    rule = hiding("a", one)
+    rule = build_redaction("a", one)
     assert rule.shown({"args": [1, 2], "kwargs": "x"}) == {
         "args": [HIDDEN, HIDDEN],
         "kwargs": HIDDEN,
     }
 
 
-def test_tasks_that_can_not_be_imported(monkeypatch):
-    """What has an unknown rule is hidden; what is gone for good has none."""
+def test_unknown_task_is_fully_redacted_if_imports_fail(monkeypatch):
+    """If imports fail, an unknown task's rule may exist. Otherwise the task has no rule."""
     assert registry.redaction("shop.gone") is None
     with temporary_task(
         lambda a: None, name="shop.send", aliases=("shop.mail",), redact="a"
     ):
-        monkeypatch.setattr(registry, "autodiscover", _broken)
+        monkeypatch.setattr(registry, "autodiscover", raise_import_error)
         assert registry.redaction("shop.gone") is CLOSED
         assert CLOSED.shown({"args": [1], "kwargs": {"a": 1}, "result": 1}) == {
             "args": [HIDDEN],
@@ -157,14 +157,14 @@ def test_tasks_that_can_not_be_imported(monkeypatch):
         assert rule.shown({"args": [1]}) == {"args": [HIDDEN]}
 
 
-def _broken():
+def raise_import_error():
     raise ImportError("as the test asked")
 
 
 def test_arguments_by_name():
     signature = inspect.signature(send)
-    found = arguments(signature, ["ann", "x", 1, 2], {"note": "n", "z": 3})
-    assert list(found.items()) == [
+    by_name = arguments(signature, ["ann", "x", 1, 2], {"note": "n", "z": 3})
+    assert list(by_name.items()) == [
         *[
             ("user", "ann"),
             ("password", "x"),
@@ -181,8 +181,8 @@ def test_arguments_by_name():
 # --- In errors and in the log
 
 
-def test_what_an_error_quotes_is_not_kept(caplog):
-    """Neither in its message, nor in its traceback, causes and notes; nor in the log."""
+def test_redacted_values_are_removed_from_errors(caplog):
+    """They're removed from the message, traceback, causes and notes, and from the log."""
 
     def work(user, password):
         try:
@@ -205,7 +205,7 @@ def test_what_an_error_quotes_is_not_kept(caplog):
     assert "secret" not in caplog.text and HIDDEN in caplog.text
 
 
-def test_keys_of_what_is_hidden_are_not_kept():
+def test_keys_of_a_redacted_dict_are_removed_from_errors():
     def work(cards):
         raise KeyError(next(iter(cards)))
 
@@ -213,18 +213,18 @@ def test_keys_of_what_is_hidden_are_not_kept():
     assert outcome.error["message"] == f"'{HIDDEN}'"
 
 
-def test_what_progress_quotes_is_not_stored():
-    job, said = claimed("ann", {"new": "hunter2"}), []
+def test_redacted_values_are_removed_from_progress():
+    job, reports = claimed("ann", {"new": "hunter2"}), []
     context = context_of(job)
-    context.on_progress = said.append
+    context.on_progress = reports.append
     with registered(lambda user, password: None, redact="password"):
         context.progress(1, 2, "trying hunter2")
     context.progress(1, 2, "trying hunter2")
-    assert HIDDEN in said[0] and "hunter2" not in said[0]
-    assert "hunter2" in said[1]
+    assert HIDDEN in reports[0] and "hunter2" not in reports[0]
+    assert "hunter2" in reports[1]
 
 
-def test_what_nothing_hides_is_kept():
+def test_errors_are_unchanged_without_redact():
     def work(user):
         raise ValueError(user)
 

@@ -1,4 +1,4 @@
-"""The reference in docs/ has all that the code has, and nothing else."""
+"""Tests that the reference pages in docs/ list exactly what the code provides."""
 
 import argparse
 import importlib
@@ -21,10 +21,10 @@ from django_leasequeue.worker.context import JobContext
 from tests.support import documents
 from tests.support.processes import ROOT
 
-GENERAL = {"help", "version", "verbosity", "settings", "pythonpath", "traceback"}
-GENERAL |= {"no_color", "force_color", "skip_checks"}
-# For the worker, not for tasks.
-OF_THE_WORKER = {
+DJANGO_OPTIONS = {"help", "version", "verbosity", "settings", "pythonpath", "traceback"}
+DJANGO_OPTIONS |= {"no_color", "force_color", "skip_checks"}
+# JobContext attributes that are internal to the worker, and therefore undocumented.
+WORKER_ONLY_ATTRIBUTES = {
     "lost_database",
     "lose",
     "end",
@@ -39,7 +39,7 @@ OF_THE_WORKER = {
     "step_store",
     "database",
 }
-NAMES = [module.name for module in pkgutil.iter_modules(commands.__path__)]
+COMMAND_NAMES = [module.name for module in pkgutil.iter_modules(commands.__path__)]
 
 
 def page(name):
@@ -47,134 +47,144 @@ def page(name):
 
 
 def section(text, title):
-    """What stands under the heading that begins with the title, to the next of its level."""
+    """Return the text of the level-2 section whose heading starts with `title`."""
     return re.split(r"^## ", text.partition(f"\n## {title}")[2], flags=re.M)[0]
 
 
-def plain(cell):
+def strip_backticks(cell):
     return cell.replace("`", "")
 
 
-def named(rows):
-    """The names in the first cells, without the arguments of functions."""
+def first_column_names(rows):
+    """Return the names in the first column of a table, without function arguments."""
     return [name for row in rows for name in re.findall(r"`(\w+)", row[0])]
 
 
-def test_settings():
+def test_settings_are_documented():
     per_queue, others = (
         documents.table("key", section(page("settings"), title))
         for title in ("Per queue", "For the whole project")
     )
-    assert set(named(per_queue)) == set(PER_QUEUE)
+    assert set(first_column_names(per_queue)) == set(PER_QUEUE)
     rows = per_queue + others
-    assert named(rows) == [*SETTINGS, "QUEUES"]
+    assert first_column_names(rows) == [*SETTINGS, "QUEUES"]
     for key, default, _ in rows[:-1]:
-        actual = SETTINGS[plain(key)].default
-        text = plain(default)
+        actual = SETTINGS[strip_backticks(key)].default
+        text = strip_backticks(default)
         if text.startswith("Exponential"):
             assert eval(text, vars(backoff)) == actual
-        elif plain(key) == "RETENTION":
+        elif strip_backticks(key) == "RETENTION":
             assert read(key, eval(text)) == actual
         else:
             assert eval(text) == (list(actual) if actual == () else actual), key
 
 
-def test_example_of_settings(settings):
+def test_settings_example_is_valid(settings):
     [block] = documents.blocks("python", page("settings"))
-    given = {}
-    exec(block, given)
-    settings.LEASEQUEUE = given["LEASEQUEUE"]
+    namespace = {}
+    exec(block, namespace)
+    settings.LEASEQUEUE = namespace["LEASEQUEUE"]
     assert conf.conf.problems() == []
     assert (conf.conf.threads, conf.conf.concurrency("video")) == (8, 2)
 
 
-def test_options_of_a_task():
+def test_task_options_are_documented():
     options = {field.name: field for field in fields(TaskOptions)}
     for name in ("func", "module", "place", "adapter", "inherits_timeout"):
         del options[name]
     rows = documents.table("option | default", section(page("options"), "Of a task"))
-    assert sorted(named(rows)) == sorted(options)
+    assert sorted(first_column_names(rows)) == sorted(options)
     for row in rows:
-        for name in named([row]):
+        for name in first_column_names([row]):
             if (default := options[name].default) is not MISSING:
-                assert eval(plain(row[1]), {"inherited": INHERIT}) == default, name
+                assert (
+                    eval(strip_backticks(row[1]), {"inherited": INHERIT}) == default
+                ), name
 
 
-def test_options_of_a_dispatch():
+def test_dispatch_options_are_documented():
     text = section(page("options"), "Of a dispatch")
-    known = set(JobSpec._fields) - {"task", "args", "kwargs"}
-    assert set(named(documents.table("option", text))) == known
+    expected = set(JobSpec._fields) - {"task", "args", "kwargs"}
+    assert set(first_column_names(documents.table("option", text))) == expected
     assert {"args", "kwargs", "database"} <= set(re.findall(r"`(\w+)`", text))
 
 
-def test_fields_of_a_job():
+def test_job_fields_are_documented():
     cells = re.findall(r"^\| (`.+?`) \|", page("fields"), re.M)
-    listed = plain(", ".join(cells)).split(", ")
+    listed = strip_backticks(", ".join(cells)).split(", ")
     assert sorted(listed) == sorted(field.name for field in Job._meta.fields)
 
 
-def test_context():
-    known = {name for name in vars(JobContext) if not name.startswith("_")}
-    known |= {"task"}  # an attribute of each
+def test_context_attributes_are_documented():
+    expected = {name for name in vars(JobContext) if not name.startswith("_")}
+    expected |= {"task"}  # An instance attribute.
     rows = documents.table(
         "attribute | what it is", section(page("options"), "Of the context")
     )
-    assert set(named(rows)) == known - OF_THE_WORKER
+    assert set(first_column_names(rows)) == expected - WORKER_ONLY_ATTRIBUTES
 
 
-def test_signals():
-    known = {name for name, value in vars(signals).items() if isinstance(value, Signal)}
-    assert set(named(documents.table("signal", page("hooks")))) == known
+def test_signals_are_documented():
+    expected = {
+        name for name, value in vars(signals).items() if isinstance(value, Signal)
+    }
+    assert set(first_column_names(documents.table("signal", page("hooks")))) == expected
 
 
 def own_options(parser):
-    """The long options, each with its action, of a parser."""
+    """Map a parser's option strings to their actions, omitting Django's standard options."""
     return {
         option: action
         for action in parser._actions
         for option in action.option_strings
-        if action.dest not in GENERAL
+        if action.dest not in DJANGO_OPTIONS
     }
 
 
 def test_every_command_has_a_section():
     titles = re.findall(r"^## (.+)$", page("commands"), re.M)
-    assert sorted(", ".join(titles).split(", ")) == sorted(NAMES)
+    assert sorted(", ".join(titles).split(", ")) == sorted(COMMAND_NAMES)
 
 
-@pytest.mark.parametrize("name", sorted({*NAMES} - {"jobs", "resumequeue"}))
-def test_options_of_a_command(name):
+@pytest.mark.parametrize("name", sorted({*COMMAND_NAMES} - {"jobs", "resumequeue"}))
+def test_command_options_are_documented(name):
     command = load_command_class("django_leasequeue", name)
-    mine = own_options(command.create_parser("manage.py", name))
+    actions = own_options(command.create_parser("manage.py", name))
     text = section(page("commands"), name)
-    of_all = page("commands").partition("\n## ")[0]
-    assert "Every command takes `--database ALIAS`." in of_all
-    del mine["--database"]
-    assert re.search(r"exits with 0 if .+, 1 if .+, and 2 if ", of_all)
+    introduction = page("commands").partition("\n## ")[0]
+    assert "Every command takes `--database ALIAS`." in introduction
+    del actions["--database"]
+    assert re.search(r"exits with 0 if .+, 1 if .+, and 2 if ", introduction)
     items = re.findall(r"^- (`--.+?`): (.*(?:\n  .*)*)", text, re.M)
-    rows = [(one, said) for some, said in items for one in plain(some).split(", ")]
-    assert sorted(option.split()[0] for option, _ in rows) == sorted(mine)
-    for option, said in rows:
+    rows = [
+        (one, description)
+        for flags, description in items
+        for one in strip_backticks(flags).split(", ")
+    ]
+    assert sorted(option.split()[0] for option, _ in rows) == sorted(actions)
+    for option, description in rows:
         flag, *value = option.split()
-        action = mine[flag]
+        action = actions[flag]
         assert bool(value) is (action.nargs != 0), option
-        if "`*`, the default" in said:
+        if "`*`, the default" in description:
             assert action.default == "*"
-        elif "(settings.md)" in said:
+        elif "(settings.md)" in description:
             assert action.dest.upper() in SETTINGS
 
 
-def test_resumequeue_has_the_options_of_pausequeue_but_one():
-    both = [load_command_class("django_leasequeue", f"{word}queue") for word in WORDS]
+def test_resumequeue_has_pausequeue_options_except_reason():
+    both = [
+        load_command_class("django_leasequeue", f"{word}queue") for word in QUEUE_VERBS
+    ]
     pause, resume = (own_options(one.create_parser("m", "x")) for one in both)
     assert pause.keys() - resume.keys() == {"--reason"}
     assert resume.keys() < pause.keys()
 
 
-WORDS = ["pause", "resume"]
+QUEUE_VERBS = ["pause", "resume"]
 
 
-def test_verbs_of_jobs():
+def test_jobs_subcommands_are_documented():
     command = load_command_class("django_leasequeue", "jobs")
     parser = command.create_parser("manage.py", "jobs")
     [verbs] = [
@@ -190,10 +200,14 @@ def test_verbs_of_jobs():
     listed = {
         verb: {"--json", "--database"}
         | set(
-            re.findall(r"--[\w-]+", f"{shared} {said}".replace("(#filters)", filters))
+            re.findall(
+                r"--[\w-]+", f"{shared} {description}".replace("(#filters)", filters)
+            )
         )
         for part, shared in ((reports, ""), (changes, of_changes))
-        for verb, said in re.findall(r"^- `([\w-]+)` (.*(?:\n  .*)*)", part, re.M)
+        for verb, description in re.findall(
+            r"^- `([\w-]+)` (.*(?:\n  .*)*)", part, re.M
+        )
     }
     assert listed == {
         verb: set(own_options(parser)) - {"-h", "--help"}
@@ -202,13 +216,13 @@ def test_verbs_of_jobs():
 
 
 def directives():
-    """The autodoc directives of docs/api.md: (kind, dotted name, options)."""
+    """Return the autodoc directives in docs/api.md as (kind, dotted name, options) tuples."""
     return re.findall(
         r"^\.\. auto(\w+):: ([\w.]+)(?:\(\))?\n((?:   :.*\n)*)", page("api"), re.M
     )
 
 
-def test_names_of_the_api_exist():
+def test_documented_api_names_exist():
     for kind, name, options in directives():
         if kind == "module":
             owner = importlib.import_module(name)

@@ -1,4 +1,4 @@
-"""Tasks by name: registration, clashes, names that no task has."""
+"""Tests for the task registry: registration, name conflicts and unknown names."""
 
 import importlib
 from unittest import mock
@@ -16,14 +16,14 @@ from tests.tasks import add
 
 
 @pytest.fixture(autouse=True)
-def own_tasks():
-    """What a test registers is forgotten after it."""
+def isolate_registry():
+    """Unregister the tasks that a test defines."""
     with mock.patch.dict(registry._tasks):
         yield
 
 
 def test_get_by_name_and_alias():
-    """A task answers to its name and to the names it had before."""
+    """A task can be looked up by its name or by an alias, but names() omits aliases."""
     with temporary_task(lambda: None, name="shop.send", aliases=("shop.mail",)) as send:
         assert registry.get("shop.send") is registry.get("shop.mail") is send.options
         assert "shop.send" in registry.names()
@@ -31,12 +31,12 @@ def test_get_by_name_and_alias():
 
 
 def test_names_are_in_order():
-    """names() is sorted, so that a worker's row reads the same after each start."""
+    """names() is sorted so that a worker stores the same list on every start."""
     assert registry.names() == sorted(registry.names())
 
 
 def test_unknown_name():
-    """A name that is not registered is UnknownTask, with the name as attribute."""
+    """An unregistered name raises UnknownTask, which has the name as an attribute."""
     with pytest.raises(UnknownTask, match=r"registered as 'shop\.gone'") as caught:
         registry.get("shop.gone")
     assert (caught.value.name, caught.value.close) == ("shop.gone", None)
@@ -45,8 +45,8 @@ def test_unknown_name():
 @pytest.mark.parametrize(
     "wrong", ["shop.tasks.send_mial", "shop.jobs.send_mail", "send_mail"]
 )
-def test_a_name_that_is_like_one(wrong):
-    """Misspelt, of another module or without one: the error names what was meant."""
+def test_similar_name_is_suggested(wrong):
+    """The error suggests the task if its name is misspelled or its module wrong or missing."""
     with (
         temporary_task(lambda: None, name="shop.tasks.send_mail"),
         pytest.raises(UnknownTask, match=r"mean 'shop\.tasks\.send_mail'\?") as caught,
@@ -55,8 +55,8 @@ def test_a_name_that_is_like_one(wrong):
     assert caught.value.close == "shop.tasks.send_mail"
 
 
-def test_a_name_like_no_other():
-    """Nothing is guessed, neither here nor in a worker, whose errors must be repeatable."""
+def test_no_suggestion_without_a_similar_name():
+    """Workers don't guess either, since their errors must be the same on every run."""
     with temporary_task(lambda: None, name="shop.tasks.double"):
         for wrong in ("zzz", "shop.tasks.quux"):
             with pytest.raises(UnknownTask, match=r"'\. Tasks are found") as caught:
@@ -64,7 +64,7 @@ def test_a_name_like_no_other():
             assert caught.value.close is None
 
 
-def test_a_name_from_inside_a_function():
+def test_error_explains_tasks_defined_inside_a_function():
     with pytest.raises(
         UnknownTask, match="inside a function, which workers do not call"
     ):
@@ -72,8 +72,8 @@ def test_a_name_from_inside_a_function():
 
 
 @pytest.mark.parametrize("name, aliases", [("a", ()), ("other", ("a",)), ("b", ())])
-def test_two_functions_want_one_name(name, aliases):
-    """The second is refused, by name or alias, and none of its names are taken."""
+def test_duplicate_name_or_alias_is_rejected(name, aliases):
+    """The second task is rejected, and none of its names are registered."""
 
     def first():
         pass
@@ -88,8 +88,8 @@ def test_two_functions_want_one_name(name, aliases):
         assert name in ("a", "b") or name not in registry.names()
 
 
-def test_same_function_again():
-    """A module that is loaded again replaces its tasks."""
+def test_registering_the_same_function_again_replaces_it():
+    """This happens when a module is reloaded."""
 
     def send():
         pass
@@ -98,7 +98,7 @@ def test_same_function_again():
         assert registry.get("a").priority == 5
 
 
-TIMED = """
+DECORATOR_SOURCE = """
 from django_leasequeue import task
 
 def timed(func):
@@ -113,13 +113,13 @@ def make(word):
 
 @pytest.fixture
 def module(tmp_path, monkeypatch):
-    """Write the module `wrapped` anew, to be imported or reloaded."""
+    """Return a function that writes the module `wrapped`, for importing or reloading."""
     monkeypatch.syspath_prepend(str(tmp_path))
-    # Else a reload within the same second finds the old one.
+    # Otherwise a reload within the same second would use stale bytecode.
     monkeypatch.setattr("sys.dont_write_bytecode", True)
 
     def write(source):
-        (tmp_path / "wrapped.py").write_text(TIMED + source)
+        (tmp_path / "wrapped.py").write_text(DECORATOR_SOURCE + source)
         importlib.invalidate_caches()
 
     with mock.patch.dict("sys.modules"):
@@ -136,8 +136,8 @@ def module(tmp_path, monkeypatch):
         ("@task(name='a')\n@timed\ndef a(): ...\n", "task(name='a')(make(1))\n"),
     ],
 )
-def test_functions_that_are_called_alike(module, one, other):
-    """What one decorator returns has one name: the second would be run for the first."""
+def test_different_functions_with_the_same_name_are_rejected(module, one, other):
+    """Wrappers from one decorator share a name, so one task would run in place of another."""
     module(one + other)
     with pytest.raises(
         ValueError, match=r"^Two tasks have the name .* in lines \d+ and"
@@ -145,8 +145,8 @@ def test_functions_that_are_called_alike(module, one, other):
         importlib.import_module("wrapped")
 
 
-def test_functions_that_are_called_alike_in_two_modules(module, tmp_path):
-    """As where all apps import one decorator."""
+def test_same_function_name_in_two_modules_is_rejected(module, tmp_path):
+    """This happens if several apps use a decorator that lacks functools.wraps()."""
     module("")
     for name in ("cards", "mails"):
         source = f"from wrapped import *\n@task\n@timed\ndef {name}(): ...\n"
@@ -157,8 +157,8 @@ def test_functions_that_are_called_alike_in_two_modules(module, tmp_path):
     assert importlib.reload(cards).cards.options is registry.get(cards.cards.name)
 
 
-def test_functions_that_are_called_alike_made_by_an_app():
-    """In ready(), for instance, which is no import."""
+def test_same_task_name_created_twice_in_app_ready_is_rejected():
+    """Duplicates are also detected in AppConfig.ready(), outside of any import."""
 
     class Making(AppConfig):
         def ready(self):
@@ -169,8 +169,8 @@ def test_functions_that_are_called_alike_made_by_an_app():
         Apps([Making("tests", tests)])
 
 
-def test_a_module_that_is_loaded_again(module):
-    """Changed meanwhile or not, it replaces its tasks, also those of hidden names."""
+def test_reloaded_module_replaces_its_tasks(module):
+    """This works even if the module has changed and a decorator hides the function's name."""
     source = "@task\n@timed\ndef charge(order): ...\n"
     module(source)
     wrapped = importlib.import_module("wrapped")
@@ -181,12 +181,12 @@ def test_a_module_that_is_loaded_again(module):
 
 
 def test_resolve():
-    """A task and its registered name resolve alike."""
+    """resolve() accepts either a task or its registered name."""
     assert registry.resolve(add) is registry.resolve("tests.tasks.add") is add.options
 
 
 @pytest.mark.parametrize("wrong", [lambda: None, None, 7, object()])
-def test_resolve_refuses_what_is_no_task(wrong):
-    """A plain function is the usual mistake; the message tells to decorate it."""
+def test_resolve_rejects_non_tasks(wrong):
+    """The usual mistake is a plain function, so the message suggests decorating it."""
     with pytest.raises(TypeError, match=r"is not a task\. Decorate"):
         registry.resolve(wrong)

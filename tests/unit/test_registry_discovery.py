@@ -1,4 +1,4 @@
-"""Where tasks are found: modules of apps and of TASK_MODULES, and no others."""
+"""Tests for task discovery in each app's `tasks` module and in TASK_MODULES."""
 
 import importlib
 import sys
@@ -15,15 +15,15 @@ from tests.tasks import add
 
 
 @pytest.fixture(autouse=True)
-def own_tasks():
-    """What a test registers is forgotten after it."""
+def isolate_registry():
+    """Unregister the tasks that a test defines."""
     with mock.patch.dict(registry._tasks):
         yield
 
 
 @pytest.fixture
 def package(tmp_path, monkeypatch):
-    """Write modules, {path without .py: source}, to be imported while the test lasts."""
+    """Return a function that writes importable modules from {path without .py: source}."""
     monkeypatch.syspath_prepend(str(tmp_path))
 
     def write(modules):
@@ -41,8 +41,8 @@ def options(function=lambda: None, **values):
     return TaskOptions(name="shop.send", func=function, **values)
 
 
-def test_task_of_a_module_that_workers_import(settings):
-    """An app's tasks module and what TASK_MODULES lists are imported, submodules included."""
+def test_task_in_a_module_that_workers_import_is_discoverable(settings):
+    """Workers import each app's `tasks` module and TASK_MODULES, including submodules."""
     registry.check_discoverable(add.options)
     settings.LEASEQUEUE = {"TASK_MODULES": ["shop.jobs"]}
     for module in ("shop.jobs", "shop.jobs.mail"):
@@ -50,16 +50,16 @@ def test_task_of_a_module_that_workers_import(settings):
 
 
 @pytest.mark.parametrize("module", ["__main__", "shop.views", "shop.jobs_old", "shop"])
-def test_task_of_a_module_that_workers_do_not_import(settings, module):
-    """Anywhere else no worker could run it, and the error names module and setting."""
+def test_task_in_any_other_module_is_undiscoverable(settings, module):
+    """No worker could run such a task. The error names the module and the setting."""
     settings.LEASEQUEUE = {"TASK_MODULES": ["shop.jobs"]}
     with pytest.raises(UndiscoverableTask, match=f"add '{module}' to") as caught:
         registry.check_discoverable(options(module=module))
     assert (caught.value.name, caught.value.module) == ("shop.send", module)
 
 
-def test_task_of_an_app_that_comes_and_goes(settings):
-    """What workers import is looked up once, and again when apps or settings change."""
+def test_discoverable_modules_are_cached_until_settings_change(settings):
+    """The cache is cleared when INSTALLED_APPS or LEASEQUEUE changes."""
     task = options(module="django.contrib.humanize.tasks")
     with pytest.raises(UndiscoverableTask):
         registry.check_discoverable(task)
@@ -75,8 +75,8 @@ def test_task_of_an_app_that_comes_and_goes(settings):
     assert not listed.called
 
 
-def test_task_of_a_module_that_django_imports_as_it_is_set_up(package):
-    """By models or ready() of an app, in workers too; one of a module that came later is not."""
+def test_task_imported_during_django_setup_is_discoverable(package):
+    """Workers also import whatever models or ready() import, but not modules loaded later."""
     source = "from django_leasequeue import task\n@task\ndef {}(): pass\n"
     package({"chores/__init__": "", "chores/early": source.format("a")})
     with mock.patch.object(registry, "known_from_setup", set()):
@@ -89,8 +89,8 @@ def test_task_of_a_module_that_django_imports_as_it_is_set_up(package):
             registry.check_discoverable(late.b.options)
 
 
-def test_task_of_a_function_from_elsewhere(package, settings):
-    """It lives where it is made a task: importing that is what makes it known."""
+def test_task_belongs_to_the_module_that_decorates_it(package, settings):
+    """Importing that module registers the task, wherever its function is defined."""
     package(
         {
             "chores/__init__": "from django_leasequeue import task\n"
@@ -103,14 +103,13 @@ def test_task_of_a_function_from_elsewhere(package, settings):
 
 
 def test_autodiscover_imports_tasks_of_apps():
-    """Apps without a tasks module are passed over; the toy tasks are found."""
+    """Apps without a `tasks` module are skipped, and the test tasks are found."""
     registry.autodiscover()
     assert {"tests.tasks.add", "tests.tasks.fail"} <= set(registry.names())
     assert "django.contrib.auth.tasks" in registry.task_modules()
 
 
-def test_autodiscover_imports_packages_whole(settings, package):
-    """A package of tasks is imported with all that is in it, at any depth."""
+def test_autodiscover_imports_packages_recursively(settings, package):
     source = "from django_leasequeue import task\n@task(name=__name__)\ndef f(): pass\n"
     package(
         {
@@ -122,36 +121,36 @@ def test_autodiscover_imports_packages_whole(settings, package):
     )
     settings.LEASEQUEUE = {"TASK_MODULES": ["chores"]}
     registry.autodiscover()
-    found = [name for name in registry.names() if name.startswith("chores")]
-    assert found == ["chores", "chores.deep.er", "chores.mail"]
+    names = [name for name in registry.names() if name.startswith("chores")]
+    assert names == ["chores", "chores.deep.er", "chores.mail"]
 
 
 @pytest.mark.parametrize("broken", ["chores/mail", "chores/deep/__init__"])
 def test_autodiscover_raises_import_errors(settings, package, broken):
-    """A broken module of tasks is no missing one: its error is the worker's to see."""
+    """An import error in a task module isn't mistaken for a missing module and ignored."""
     package({"chores/__init__": "", broken: "import surely_not_installed"})
     settings.LEASEQUEUE = {"TASK_MODULES": ["chores"]}
     with pytest.raises(ModuleNotFoundError, match="surely_not_installed"):
         registry.autodiscover()
 
 
-def test_autodiscover_raises_for_a_module_that_is_not_there(settings):
-    """A name in TASK_MODULES that does not exist is a mistake, not an empty list."""
+def test_autodiscover_raises_for_a_missing_module(settings):
+    """A nonexistent module in TASK_MODULES is an error and isn't silently skipped."""
     settings.LEASEQUEUE = {"TASK_MODULES": ["surely_not_installed"]}
     with pytest.raises(ModuleNotFoundError):
         registry.autodiscover()
 
 
 def test_task_modules_follow_apps_and_settings(settings):
-    """Both sources are listed, apps first."""
+    """The apps' `tasks` modules are listed first, followed by TASK_MODULES."""
     settings.LEASEQUEUE = {"TASK_MODULES": ["shop.jobs"]}
     modules = registry.task_modules()
     assert len(modules) == len(list(apps.get_app_configs())) + 1
     assert modules[-1] == "shop.jobs"
 
 
-def test_a_name_of_a_module_that_is_not_imported_yet(settings, package):
-    """A web process knows only the tasks that it calls itself."""
+def test_resolve_imports_task_modules_on_demand(settings, package):
+    """A web process has only imported the tasks that its own code uses."""
     source = "from django_leasequeue import task\n@task\ndef run(): pass\n"
     package({"chores/__init__": source})
     settings.LEASEQUEUE = {"TASK_MODULES": ["chores"]}

@@ -1,4 +1,4 @@
-"""A program that was written against a release works with this version."""
+"""Tests that the public API is backwards compatible with every earlier release."""
 
 import json
 import pkgutil
@@ -13,7 +13,7 @@ RELEASES = sorted((ROOT / "tests/released").glob("*.json"))
 
 
 @pytest.fixture(scope="module")
-def now():
+def current_api():
     return taken()
 
 
@@ -36,57 +36,69 @@ def test_pickled_option_classes_keep_their_module(path):
     assert f"{cls.__module__}.{cls.__name__}" == path
 
 
-def lost(promised, found, place=""):
-    """Yield what was promised and is not found."""
+def api_incompatibilities(promised, current, prefix=""):
+    """Yield a description of each part of a released API that is missing or incompatible."""
     if isinstance(promised, dict):
         for name, value in promised.items():
-            if name not in found:
-                yield f"{place}{name}"
+            if name not in current:
+                yield f"{prefix}{name}"
             else:
-                yield from lost(value, found[name], f"{place}{name}: ")
+                yield from api_incompatibilities(
+                    value, current[name], f"{prefix}{name}: "
+                )
     elif isinstance(promised, list):
-        yield from (f"{place}{one}" for one in promised if one not in found)
+        yield from (f"{prefix}{item}" for item in promised if item not in current)
     elif promised is not None:
-        yield from (f"{place}{why}" for why in refused(promised, found))
+        yield from (
+            f"{prefix}{why}" for why in signature_incompatibilities(promised, current)
+        )
 
 
-def refused(promised, found):
-    """Yield which calls of a function would be refused that its release allowed."""
-    if found is None:
+def signature_incompatibilities(promised, current):
+    """Yield each way in which a new signature rejects calls that the released one accepted."""
+    if current is None:
         yield "is not called any more"
         return
-    before, after = promised.split(), found.split()
-    takes_any = any(one.startswith("**") for one in after)
-    names = {one.strip("/="): one for one in after}
-    for one in before:
-        name = one.strip("/=")
+    before, after = promised.split(), current.split()
+    takes_any = any(parameter.startswith("**") for parameter in after)
+    names = {parameter.strip("/="): parameter for parameter in after}
+    for parameter in before:
+        name = parameter.strip("/=")
         if name not in names:
             if not takes_any:
                 yield f"has no {name} any more"
-        elif one.endswith("=") and not names[name].endswith("="):
+        elif parameter.endswith("=") and not names[name].endswith("="):
             yield f"needs {name} now"
-        elif one[0] != "/" and names[name][0] == "/":
+        elif parameter[0] != "/" and names[name][0] == "/":
             yield f"takes {name} by name only"
     new = [
-        one for one in after if one.strip("/=") not in {b.strip("/=") for b in before}
+        parameter
+        for parameter in after
+        if parameter.strip("/=") not in {b.strip("/=") for b in before}
     ]
-    yield from (f"needs {one} now" for one in new if one[-1] != "=" and one[0] != "*")
-    # What is given by its place comes at the same place.
-    places = [one.strip("=") for one in before if one[0] not in "/*"]
-    if not any(one[0] == "*" for one in after):
-        kept = [one.strip("=") for one in after if one[0] not in "/*"]
-        if kept[: len(places)] != places[: len(kept)] and not takes_any:
+    yield from (
+        f"needs {parameter} now"
+        for parameter in new
+        if parameter[-1] != "=" and parameter[0] != "*"
+    )
+    # Positional parameters must keep their positions.
+    positional = [
+        parameter.strip("=") for parameter in before if parameter[0] not in "/*"
+    ]
+    if not any(parameter[0] == "*" for parameter in after):
+        kept = [parameter.strip("=") for parameter in after if parameter[0] not in "/*"]
+        if kept[: len(positional)] != positional[: len(kept)] and not takes_any:
             yield f"has another order: {kept}"
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.stem)
-def test_nothing_that_was_promised_is_lost(release, now):
+def test_released_api_is_still_available(release, current_api):
     promised = json.loads(release.read_text())
-    # Their functions take what Django's own take, and the releases are told with those of 6.1.
+    # These modules' signatures follow Django's, and releases are recorded with Django 6.1.
     if django.VERSION < (6, 1):
         for module in NEED_DJANGO_TASKS:
             del promised["names"][module]
-    assert list(lost(promised, now)) == []
+    assert list(api_incompatibilities(promised, current_api)) == []
 
 
 @pytest.mark.parametrize(
@@ -100,5 +112,5 @@ def test_nothing_that_was_promised_is_lost(release, now):
         ("a", "/a", ["takes a by name only"]),
     ],
 )
-def test_what_a_lost_promise_is(promised, found, told):
-    assert list(refused(promised, found)) == told
+def test_incompatible_signature_changes_are_detected(promised, found, told):
+    assert list(signature_incompatibilities(promised, found)) == told

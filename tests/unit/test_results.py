@@ -1,4 +1,4 @@
-"""How often a wait looks."""
+"""Tests for how often waiting for a result polls the database."""
 
 from itertools import pairwise
 
@@ -9,8 +9,8 @@ from django_leasequeue.jobs import wait
 
 
 @pytest.fixture
-def paced(monkeypatch):
-    """Return the moments of the looks of a wait with a timeout, by a clock that only waits move."""
+def poll_times(monkeypatch):
+    """Return a function that simulates a wait on a fake clock and returns its poll times."""
     now = [0.0]
     monkeypatch.setattr(clock, "now", lambda: now[0])
 
@@ -33,26 +33,26 @@ def paced(monkeypatch):
     return looks
 
 
-def test_a_wait_looks_the_more_seldom_the_longer_it_takes(paced):
-    """The end is told late by a tenth of the wait at most, and never by more than 0.5 s."""
-    seen = paced(60)
-    for former, at in pairwise(seen):
-        assert at - former <= max(0.01, former * 0.1) + 1e-9
-        assert at - former <= 0.5
+def test_polling_interval_grows_with_the_wait(poll_times):
+    """Completion is noticed at most 10% of the elapsed time late, and never over 0.5 s."""
+    seen = poll_times(60)
+    for previous, at in pairwise(seen):
+        assert at - previous <= max(0.01, previous * 0.1) + 1e-9
+        assert at - previous <= 0.5
     assert len([at for at in seen if at <= 1]) < 50
     assert len([at for at in seen if at > 10]) <= 101
 
 
-def test_looks_that_take_long_are_seldom(paced):
-    """A fifth of the time at most."""
-    seen = paced(60, lasting=1.0)
-    assert all(at - former >= 5 - 1e-9 for former, at in pairwise(seen[:-1]))
+def test_slow_polls_are_spaced_out(poll_times):
+    """Polling takes up at most a fifth of the time."""
+    seen = poll_times(60, lasting=1.0)
+    assert all(at - previous >= 5 - 1e-9 for previous, at in pairwise(seen[:-1]))
 
 
-def test_the_last_look_is_at_the_end(paced):
-    assert paced(3)[-1] == pytest.approx(3)
+def test_last_poll_is_at_the_timeout(poll_times):
+    assert poll_times(3)[-1] == pytest.approx(3)
 
 
 @pytest.mark.parametrize("timeout", [0, 0.001])
-def test_a_short_wait(paced, timeout):
-    assert len(paced(timeout)) == (2 if timeout else 1)
+def test_short_timeout_polls_once_or_twice(poll_times, timeout):
+    assert len(poll_times(timeout)) == (2 if timeout else 1)

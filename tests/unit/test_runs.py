@@ -1,4 +1,4 @@
-"""worker.child.runs: the threads that run jobs."""
+"""Tests for the pool of threads that run jobs."""
 
 import threading
 
@@ -7,7 +7,7 @@ import pytest
 from django_leasequeue.worker.child.runs import ThreadPool, TooManyThreads
 
 
-def test_too_many_threads_are_told_and_those_that_were_started_end(monkeypatch):
+def test_thread_start_failure_raises_and_stops_the_started_threads(monkeypatch):
     started, start = [], threading.Thread.start
 
     def start_three(thread):

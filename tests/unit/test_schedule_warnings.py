@@ -1,4 +1,4 @@
-"""schedules.warnings: cron lines that are valid, but fire at other times than they seem to."""
+"""Tests for warnings about valid cron expressions that don't mean what they seem to."""
 
 from datetime import UTC, datetime
 from itertools import islice, pairwise
@@ -35,25 +35,25 @@ seeded = settings(derandomize=True, database=None, max_examples=60)
     ],
 )
 def test_probable_mistakes(line, hint):
-    cron(line)  # still valid
+    cron(line)  # The expression is still valid.
     [warning] = schedule_warnings("cron", line)
     assert hint in warning
 
 
-def test_usual_lines_have_no_warning():
+def test_common_expressions_have_no_warning():
     lines = """
         * * * * * | * * * * * * | */7 * * * * | */60 * * * * | 0-59/60 * * * * | 5/15 * * * *
         0 */24 * * * | * */1 * * * | * 9-17 * * * | 0 8-20/12 * * * | 0 0 */2 * * | 0 0 1 */6 *
         0 0 1 * MON | 0 0 1-7 * * | 0 0 * * MON-FRI/2 | 0 0 * * MON#2 | 0 0 LW * * | 0 0 * * 5L
     """.strip().replace("\n", "|")
-    assert [one for one in lines.split("|") if schedule_warnings("cron", one)] == []
+    assert [line for line in lines.split("|") if schedule_warnings("cron", line)] == []
 
 
 @seeded
 @given(
     st.sampled_from([("*/{} * * * *", 60), ("0 */{} * * *", 3600)]), st.integers(1, 99)
 )
-def test_a_step_has_a_warning_unless_it_is_the_usual_interval(field, step):
+def test_step_warns_unless_it_is_the_actual_interval(field, step):
     line, unit = field[0].format(step), field[1]
     ticks = CronLine(line, "UTC").after(datetime(2049, 1, 1, tzinfo=UTC))
     gaps = [(b - a).total_seconds() for a, b in pairwise(islice(ticks, 7))]
@@ -71,6 +71,6 @@ def test_a_step_has_a_warning_unless_it_is_the_usual_interval(field, step):
         max_size=7,
     )
 )
-def test_a_broken_stored_line_raises_nothing(fields):
+def test_invalid_stored_expression_does_not_raise(fields):
     warnings = schedule_warnings("cron", " ".join(fields), {"dedup": fields})
     assert all("%(" not in warning for warning in warnings)

@@ -1,4 +1,4 @@
-"""Arguments and results as JSON text: what is taken, what is refused."""
+"""Tests for serializing arguments and results as JSON, and for the values rejected."""
 
 import collections
 import dataclasses
@@ -45,7 +45,7 @@ values = st.recursive(
     lambda inner: st.lists(inner) | st.dictionaries(texts, inner),
     max_leaves=30,
 )
-# Beside good values, what some database or JSON itself would not keep as it is.
+# Valid values mixed with values that JSON or some database wouldn't preserve.
 anything = st.recursive(
     scalars
     | st.floats()
@@ -91,40 +91,39 @@ class Order:
 Point = collections.namedtuple("Point", "x y")
 
 
-def same(one, other):
-    """Whether two values are equal in type, order and sign of zero all the way down."""
+def is_identical(one, other):
+    """Return whether two values match recursively in type, key order and sign of zero."""
     return repr(one) == repr(other) and type(one) is type(other)
 
 
 @given(values)
-def test_what_goes_in_comes_out(value):
-    """A value that dump takes comes back equal, in types and order of keys too."""
+def test_valid_values_round_trip(value):
+    """A value that dump() accepts is loaded with the same types and key order."""
     text = dump(value, what="value", max_bytes=MIB)
     assert text.isascii()
-    assert same(load(text), value)
+    assert is_identical(load(text), value)
 
 
 @given(anything)
-def test_a_value_is_refused_or_comes_out_as_it_was(value):
-    """Whatever is dispatched, it arrives unchanged or the dispatch is told why not."""
+def test_any_value_round_trips_or_is_rejected(value):
     try:
         text = dump(value, what="value", max_bytes=MIB)
     except (TypeError, ValueError) as error:
         assert str(error).startswith("value")
     else:
-        assert same(load(text), value)
+        assert is_identical(load(text), value)
 
 
 @given(values)
-def test_the_text_is_the_shortest_and_what_load_gives_has_the_same(value):
-    """One value has one text, so a job dispatched from a stored one is stored alike."""
+def test_json_is_compact_and_canonical(value):
+    """Each value has one encoding, so dispatching a stored value again stores the same JSON."""
     text = dump(value, what="value", max_bytes=MIB)
     assert text == json.dumps(value, separators=(",", ":"))
     assert dump(load(text), what="value", max_bytes=len(text)) == text
 
 
-# Each with what the message has to say.
-FOREIGN = [
+# Values of unsupported types, each with a pattern for the expected error message.
+UNSUPPORTED_VALUES = [
     ((1, 2), "of type tuple: use list"),
     (Point(1, 2), "of type Point: use list"),
     ({1, 2}, "of type set: use sorted"),
@@ -170,10 +169,10 @@ FOREIGN = [
 
 
 @pytest.mark.parametrize(
-    # With ids of its own: pytest would look at the lazy object to make one.
+    # Give explicit ids, since pytest would evaluate the lazy object to generate one.
     ("value", "says"),
-    FOREIGN,
-    ids=[str(number) for number in range(len(FOREIGN))],
+    UNSUPPORTED_VALUES,
+    ids=[str(number) for number in range(len(UNSUPPORTED_VALUES))],
 )
 @pytest.mark.parametrize(
     ("wrap", "where"),
@@ -184,15 +183,15 @@ FOREIGN = [
         (lambda value: {"an order": {"é": value}}, "kwargs['an order'].é"),
     ],
 )
-def test_case_114_arguments_that_json_does_not_know(value, says, wrap, where):
-    """The error names the place, the type, and what to use instead."""
+def test_unsupported_types_are_rejected(value, says, wrap, where):
+    """The error names the value's path, its type, and what to use instead."""
     with pytest.raises(TypeError, match=says) as caught:
         dump(wrap(value), what="kwargs", max_bytes=MIB)
     assert str(caught.value).startswith(f"{where} is ")
 
 
-def test_case_114_positional_arguments_are_named():
-    """With the parameters' names at hand, a positional argument is named too."""
+def test_error_names_a_positional_argument():
+    """If parameter names are given, the error uses them for positional arguments."""
     names = ["order", "customer"]
     with pytest.raises(
         TypeError, match=r"^Argument 'customer' \(args\[1\]\) is of type"
@@ -206,8 +205,7 @@ def test_case_114_positional_arguments_are_named():
         dump([1, 2, b""], what="args", max_bytes=MIB, names=names)
 
 
-def test_the_first_fault_is_told():
-    """Of two faults, the one that comes first in the call is named."""
+def test_first_invalid_value_is_reported():
     with pytest.raises(TypeError, match=r"^args\[0\]\.a is of type bytes"):
         dump([{"a": b"", "b": ()}, ()], what="args", max_bytes=MIB)
 
@@ -216,8 +214,8 @@ def test_the_first_fault_is_told():
     "value",
     [{1: "a"}, {"a": {None: 1}}, {True: 1}, {(1, 2): 1}, {1.5: 1}, {Name("a"): 1}],
 )
-def test_case_115_keys_that_would_become_text_are_refused(value):
-    """No key arrives as another type than it was dispatched with."""
+def test_non_string_keys_are_rejected(value):
+    """JSON would convert the key to a string, so the task would receive a different type."""
     with pytest.raises(
         TypeError, match=r"has a key of type .*: keys must be strings\.$"
     ):
@@ -225,19 +223,19 @@ def test_case_115_keys_that_would_become_text_are_refused(value):
 
 
 @pytest.mark.parametrize("value", [(1, 2), [1, (2,)], {"a": ({"b": ()},)}])
-def test_case_115_tuples_that_would_become_lists_are_refused(value):
-    """The task sees the form that the caller passed, or the dispatch is refused."""
+def test_tuples_are_rejected(value):
+    """JSON would convert a tuple to a list, so the task would receive a different type."""
     with pytest.raises(TypeError, match="JSON has no tuples"):
         dump(value, what="kwargs", max_bytes=MIB)
 
 
-def test_case_115_rendered_templates_arrive_as_plain_text():
-    """SafeString is the one exception: equal text arrives, as str."""
+def test_safe_string_is_accepted_as_a_plain_str():
+    """SafeString, as returned by template rendering, is the only str subclass accepted."""
     value = {mark_safe("key"): [mark_safe("<p>é</p>")]}
-    came = load(dump(value, what="kwargs", max_bytes=MIB))
-    assert came == value
-    assert type(came["key"][0]) is str
-    assert type(next(iter(came))) is str
+    loaded = load(dump(value, what="kwargs", max_bytes=MIB))
+    assert loaded == value
+    assert type(loaded["key"][0]) is str
+    assert type(next(iter(loaded))) is str
     with pytest.raises(ValueError, match="holds a NUL"):
         dump(SafeString("\0"), what="kwargs", max_bytes=MIB)
 
@@ -253,14 +251,14 @@ def test_case_115_rendered_templates_arrive_as_plain_text():
         ({"é\udc80": 1}, r"kwargs has the key '\\xe9\\udc80' with a lone surrogate"),
     ],
 )
-def test_case_116_nul_and_lone_surrogates_are_refused(value, where):
-    """What one database refuses is refused for all, with its place."""
+def test_nul_and_lone_surrogates_are_rejected(value, where):
+    """A string that one database can't store is rejected on all, and its path is reported."""
     with pytest.raises(ValueError, match=f"^{where}"):
         dump(value, what="kwargs", max_bytes=MIB)
 
 
-def test_case_118_four_byte_characters_are_stored_as_ascii():
-    """No charset of a table or a connection can change what is stored."""
+def test_four_byte_characters_are_stored_as_ascii():
+    """ASCII JSON is unaffected by the character set of a table or connection."""
     value = {"🐎": "é 漢 😀"}
     text = dump(value, what="kwargs", max_bytes=MIB)
     assert text == r'{"\ud83d\udc0e":"\u00e9 \u6f22 \ud83d\ude00"}'
@@ -268,8 +266,8 @@ def test_case_118_four_byte_characters_are_stored_as_ascii():
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), float("-inf")])
-def test_numbers_that_are_none_are_refused(value):
-    """NaN and the infinities have no JSON."""
+def test_nan_and_infinity_are_rejected(value):
+    """JSON can't represent these values."""
     with pytest.raises(
         ValueError, match=r"^args\[0\] is -?(nan|inf), which is not valid"
     ):
@@ -277,34 +275,33 @@ def test_numbers_that_are_none_are_refused(value):
 
 
 @pytest.mark.parametrize("sign", [1, -1])
-def test_numbers_longer_than_a_worker_reads_are_refused(sign):
-    """The limit is Python's default, whatever this process allows itself."""
-    longest = sign * (10**MAX_DIGITS - 1)
-    assert load(dump(longest, what="n", max_bytes=MIB)) == longest
-    allowed = sys.get_int_max_str_digits()
+def test_integer_above_the_default_digit_limit_is_rejected(sign):
+    """Python's default limit applies even if this process lifts it, since workers may not."""
+    largest = sign * (10**MAX_DIGITS - 1)
+    assert load(dump(largest, what="n", max_bytes=MIB)) == largest
+    original_limit = sys.get_int_max_str_digits()
     sys.set_int_max_str_digits(0)
     try:
         with pytest.raises(ValueError, match="n is a number of more than 4,300 digits"):
-            dump(longest + sign, what="n", max_bytes=MIB)
+            dump(largest + sign, what="n", max_bytes=MIB)
     finally:
-        sys.set_int_max_str_digits(allowed)
+        sys.set_int_max_str_digits(original_limit)
 
 
-def test_numbers_longer_than_this_process_writes_are_refused():
-    """A lower limit of this process is told as well."""
-    allowed = sys.get_int_max_str_digits()
+def test_integer_above_this_process_digit_limit_is_rejected():
+    """If this process has lowered the limit, the error still names the argument."""
+    original_limit = sys.get_int_max_str_digits()
     sys.set_int_max_str_digits(640)
     try:
         with pytest.raises(ValueError, match=r"^n: Exceeds the limit \(640"):
             dump(10**1_000, what="n", max_bytes=MIB)
     finally:
-        sys.set_int_max_str_digits(allowed)
+        sys.set_int_max_str_digits(original_limit)
 
 
 @pytest.mark.parametrize("value", [0.1, -0.0, 5e-324, 1.7976931348623157e308, 1e16])
-def test_floats_arrive_to_the_last_bit(value):
-    """Floats are written so that the same float is read."""
-    assert same(load(dump(value, what="x", max_bytes=MIB)), value)
+def test_floats_round_trip_exactly(value):
+    assert is_identical(load(dump(value, what="x", max_bytes=MIB)), value)
 
 
 def nested(levels, make):
@@ -316,9 +313,9 @@ def nested(levels, make):
 
 @pytest.mark.parametrize("make", [lambda v: [v], lambda v: {"a": v}])
 def test_nesting_has_a_limit(make):
-    """The deepest value allowed comes back; one level more, or 100,000, is told."""
+    """A value nested MAX_DEPTH levels deep round-trips. Any deeper value is rejected."""
     value = nested(MAX_DEPTH, make)
-    assert same(load(dump(value, what="x", max_bytes=MIB)), value)
+    assert is_identical(load(dump(value, what="x", max_bytes=MIB)), value)
     for levels in (MAX_DEPTH + 1, 100_000):
         with pytest.raises(
             ValueError, match="is nested deeper than 100 levels"
@@ -327,8 +324,8 @@ def test_nesting_has_a_limit(make):
         assert len(str(caught.value)) < 300
 
 
-def test_a_value_that_holds_itself_is_told():
-    """A circle is no nesting."""
+def test_circular_reference_is_rejected():
+    """A circular reference gets its own error rather than the one for deep nesting."""
     circle = {"a": [1]}
     circle["a"].append(circle)
     with pytest.raises(ValueError, match=r"contains a circular reference\.$"):
@@ -342,14 +339,14 @@ def test_a_value_that_holds_itself_is_told():
     ["x" * 99, ["é" * 20], {"k" * 99: 1}, [12] * 40, nested(40, lambda v: [v, v])],
 )
 def test_size_has_a_limit(value):
-    """Too long a text is told, before it is written out where it would be endless."""
+    """An oversized value is rejected before it's fully encoded, which could take forever."""
     with pytest.raises(ValueError, match=r"^args is longer than the 100 bytes of JSON"):
         dump(value, what="args", max_bytes=100)
 
 
 @given(values)
-def test_the_limit_is_the_length_of_the_text(value):
-    """A limit of exactly the text's bytes lets it pass, one less does not."""
+def test_size_limit_is_inclusive(value):
+    """A limit equal to the encoded size passes, and a limit one byte lower fails."""
     text = dump(value, what="x", max_bytes=MIB)
     assert dump(value, what="x", max_bytes=len(text)) == text
     with pytest.raises(ValueError, match="longer than"):
@@ -359,8 +356,8 @@ def test_the_limit_is_the_length_of_the_text(value):
 @pytest.mark.parametrize(
     "text", ["", "{", "[1,]", "NaN", "[Infinity]", "-Infinity", "[" * 100_000, "'a'"]
 )
-def test_broken_text_is_a_value_error(text):
-    """Whatever a row holds, reading it raises one kind of error."""
+def test_invalid_json_raises_value_error(text):
+    """load() raises only ValueError, whatever invalid data a row contains."""
     with pytest.raises(ValueError):
         load(text)
 
@@ -387,16 +384,16 @@ def test_broken_text_is_a_value_error(text):
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_case_087_a_result_that_can_not_be_stored_is_left_out(value):
-    """The job has succeeded all the same: no text, and one sentence that says why."""
+def test_unstorable_result_is_dropped_with_a_warning(value):
+    """The job still succeeds, with no result and a short warning that explains why."""
     text, warning = try_dump_result(value, 1_000)
     assert text is None
     assert warning.startswith("result")
     assert len(warning) < 400
 
 
-def test_case_087_a_result_that_is_json_is_kept():
-    """None is a result too."""
+def test_json_result_is_kept():
+    """None is a valid result too."""
     assert try_dump_result({"sent": [1, None]}, 1_000) == ('{"sent":[1,null]}', None)
     assert try_dump_result(None, 4) == ("null", None)
 
@@ -417,7 +414,7 @@ Colour = TextChoices("Colour", "RED")
         (enum.IntEnum("Level", "LOW").LOW, 1),
     ],
 )
-def test_a_result_is_converted_where_an_argument_is_refused(value, stored):
+def test_result_is_converted_where_an_argument_is_rejected(value, stored):
     text, problem = try_dump_result(value, 1_000)
     assert (load(text), problem) == (stored, None)
     with pytest.raises(TypeError):

@@ -1,4 +1,4 @@
-"""The private servers of the tests."""
+"""Tests for the private database servers that the test suite starts."""
 
 import socket
 from types import SimpleNamespace
@@ -18,8 +18,8 @@ from tests.support.helpers import in_thread
         ("\x7fELF --no-defaults", True),
     ],
 )
-def test_no_defaults_is_said_once(tmp_path, text, first):
-    """It may only be the first word, and MYSQLD may name a script that says it."""
+def test_no_defaults_flag_is_passed_only_once(tmp_path, text, first):
+    """The flag must come first, and MYSQLD may be a wrapper script that already passes it."""
     program = tmp_path / "mysqld"
     program.write_text(text)
     server = servers.MySQL(Program("mysql", program, "9.7"))
@@ -35,11 +35,11 @@ def test_no_defaults_is_said_once(tmp_path, text, first):
         (2, "ready   ", True),
         (2, "standby ", True),
         (2, "starting", False),
-        # What a server that was killed has left behind.
+        # A stale pid file, left by a server that was killed.
         (1, "ready   ", False),
     ],
 )
-def test_a_postgres_is_ready_once_it_says_so_itself(tmp_path, pid, status, ready):
+def test_postgres_is_ready_once_its_pid_file_says_so(tmp_path, pid, status, ready):
     server = servers.Postgres(Program("postgres", tmp_path / "postgres", "15"))
     try:
         server.data.mkdir()
@@ -52,7 +52,7 @@ def test_a_postgres_is_ready_once_it_says_so_itself(tmp_path, pid, status, ready
 
 
 @pytest.mark.parametrize("written", [None, "", "2\n"])
-def test_a_postgres_that_has_not_said_so_is_not_ready(tmp_path, written):
+def test_postgres_with_an_incomplete_pid_file_is_not_ready(tmp_path, written):
     server = servers.Postgres(Program("postgres", tmp_path / "postgres", "15"))
     try:
         server.data.mkdir()
@@ -68,7 +68,7 @@ def test_a_postgres_that_has_not_said_so_is_not_ready(tmp_path, written):
     ("pid", "ready"),
     [
         ("2\n", True),
-        # Of before a crash, or not written yet: it is another's port.
+        # With a stale or missing pid file, the port belongs to another server.
         ("1\n", False),
         (None, False),
     ],
@@ -81,23 +81,23 @@ def test_a_mysql_is_ready_once_its_own_port_answers(tmp_path, pid, ready):
         server.process = SimpleNamespace(pid=2, poll=lambda: 0)
         with (
             socket.create_server(("127.0.0.1", 0)) as listener,
-            in_thread(lambda: greet(listener)),
+            in_thread(lambda: send_mysql_greeting(listener)),
         ):
             server.port = listener.getsockname()[1]
             assert server.is_ready() is ready
-            # A server that was not asked is not left to wait.
+            # Unblock the fake server's accept() in case is_ready() didn't connect.
             socket.create_connection(("127.0.0.1", server.port)).close()
     finally:
         server.stop()
 
 
-def greet(listener):
+def send_mysql_greeting(listener):
     connection, _ = listener.accept()
     with connection:
         connection.sendall(b"\x01\0\0\0\x0a")
 
 
-def test_no_port_is_given_twice(monkeypatch):
-    """Though the first is not in use yet."""
+def test_free_port_never_returns_a_port_twice(monkeypatch):
+    """This holds even if nothing is listening on the first port yet."""
     monkeypatch.setattr(servers.random, "sample", lambda ports, number: ports)
     assert servers.free_port() != servers.free_port()

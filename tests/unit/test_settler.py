@@ -1,4 +1,4 @@
-"""worker.writer: outcomes without what a database may refuse."""
+"""Tests for without_details(), which strips the data that a database may have rejected."""
 
 from datetime import timedelta
 
@@ -17,7 +17,7 @@ ERROR = {
 }
 
 
-def test_a_success_loses_its_result():
+def test_result_is_removed_from_a_success():
     plain = without_details(Succeeded("[1]"))
     assert plain.result is None
     assert plain.problem.startswith("the database rejected it")
@@ -26,16 +26,16 @@ def test_a_success_loses_its_result():
 @pytest.mark.parametrize(
     "outcome", [Failed(ERROR, False), RetryLater(timedelta(5), ERROR, False)]
 )
-def test_an_error_keeps_everything_but_its_texts(outcome):
-    plainer = without_details(outcome)
-    assert type(plainer) is type(outcome)
-    assert plainer.counted is False
-    assert plainer.error["traceback"] == ""
-    assert "could not be stored" in plainer.error["message"]
-    assert {**plainer.error, "message": "huge", "traceback": "huge"} == ERROR
-    assert without_details(plainer) is None
+def test_only_message_and_traceback_are_removed_from_an_error(outcome):
+    stripped = without_details(outcome)
+    assert type(stripped) is type(outcome)
+    assert stripped.counted is False
+    assert stripped.error["traceback"] == ""
+    assert "could not be stored" in stripped.error["message"]
+    assert {**stripped.error, "message": "huge", "traceback": "huge"} == ERROR
+    assert without_details(stripped) is None
 
 
 @pytest.mark.parametrize("outcome", [Succeeded(), Released(), Snoozed(timedelta(1))])
-def test_what_is_plain_has_no_plainer_form(outcome):
+def test_outcome_without_details_returns_none(outcome):
     assert without_details(outcome) is None

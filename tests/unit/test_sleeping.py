@@ -1,4 +1,4 @@
-"""worker.threads: sleeping until there may be something to do."""
+"""Tests for how an idle worker sleeps between polls and is woken up."""
 
 import signal
 import threading
@@ -10,18 +10,18 @@ from django_leasequeue.worker.sleeping import Pace, Wakeup
 from tests.support.helpers import DEADLINE, in_thread
 
 
-def test_it_sleeps_until_the_time_is_over():
+def test_sleep_returns_false_after_the_timeout():
     assert Wakeup().sleep(0.001) is False
     assert Wakeup().sleep(-5) is False
 
 
-def test_a_call_from_another_thread_ends_the_sleep():
+def test_wake_from_another_thread_ends_the_sleep():
     wakeup = Wakeup()
     with in_thread(wakeup.wake):
         assert wakeup.sleep(DEADLINE) is True
 
 
-def test_calls_made_before_end_the_next_sleep_once():
+def test_earlier_wakes_end_only_the_next_sleep():
     wakeup = Wakeup()
     for _ in range(3):
         wakeup.wake()
@@ -29,15 +29,15 @@ def test_calls_made_before_end_the_next_sleep_once():
     assert wakeup.sleep(0) is False
 
 
-def test_a_signal_handler_may_call_it():
+def test_wake_works_from_a_signal_handler():
     wakeup = Wakeup()
-    former = signal.signal(signal.SIGUSR1, lambda *_: wakeup.wake())
+    previous_handler = signal.signal(signal.SIGUSR1, lambda *_: wakeup.wake())
     try:
         main = threading.main_thread().ident
         with in_thread(lambda: signal.pthread_kill(main, signal.SIGUSR1)):
             assert wakeup.sleep(DEADLINE) is True
     finally:
-        signal.signal(signal.SIGUSR1, former)
+        signal.signal(signal.SIGUSR1, previous_handler)
 
 
 def test_an_idle_worker_sleeps_for_about_the_poll_interval():
@@ -47,11 +47,11 @@ def test_an_idle_worker_sleeps_for_about_the_poll_interval():
 
 
 @pytest.mark.parametrize(("due_in", "least"), [(0.05, 0.05), (5, 0.16)])
-def test_it_sleeps_no_longer_than_until_the_next_job_is_due(due_in, least):
+def test_pause_ends_when_the_next_job_is_due(due_in, least):
     assert least <= Pace().pause(due_in, 0.2) <= min(due_in, 0.2)
 
 
-def test_jobs_that_others_take_are_asked_for_ever_more_seldom():
+def test_polling_backs_off_while_other_workers_take_the_due_jobs():
     pace = Pace()
     pauses = [pace.pause(0, 0.2) for _ in range(20)]
     assert pauses[0] <= 0.01
@@ -61,16 +61,17 @@ def test_jobs_that_others_take_are_asked_for_ever_more_seldom():
 
 
 @pytest.mark.parametrize("interval", [0.2, 1.0])
-def test_164_many_idle_workers_look_seldom_and_not_in_step(interval):
-    looks = sorted(look for _ in range(50) for look in idle_looks(interval, 300))
-    assert len(looks) <= 50 * 300 / (0.8 * interval)
-    # They all began at one instant; in step, they would all look in one tenth of an interval.
-    tenths = Counter(int(look / (interval / 10)) for look in looks if look >= 240)
+def test_idle_workers_poll_rarely_and_at_different_times(interval):
+    polls = sorted(poll for _ in range(50) for poll in idle_poll_times(interval, 300))
+    assert len(polls) <= 50 * 300 / (0.8 * interval)
+    # All workers started together. Without jitter, their polls would all fall within
+    # one tenth of each interval.
+    tenths = Counter(int(poll / (interval / 10)) for poll in polls if poll >= 240)
     mean = tenths.total() / (60 / (interval / 10))
     assert max(tenths.values()) <= 5 * mean
 
 
-def test_164_a_worker_that_slept_for_long_starts_a_job_at_once():
+def test_long_idle_worker_starts_a_job_immediately():
     wakeup = Wakeup()
     pace = Pace()
     for _ in range(1000):
@@ -81,8 +82,8 @@ def test_164_a_worker_that_slept_for_long_starts_a_job_at_once():
     assert pace.pause(0, 1.0) <= 0.01
 
 
-def idle_looks(interval, seconds):
-    """Yield when a worker looks that finds nothing for so many seconds."""
+def idle_poll_times(interval, seconds):
+    """Yield the times at which a worker polls while it finds no jobs for `seconds`."""
     pace, now = Pace(), 0.0
     while now < seconds:
         yield now

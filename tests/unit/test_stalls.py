@@ -1,4 +1,4 @@
-"""worker.supervisor.stalls: what the supervisor concludes from a child's WatchdogFile."""
+"""Tests for how the supervisor detects a stalled child from its WatchdogFile."""
 
 import os
 from uuid import uuid4
@@ -13,9 +13,9 @@ TIMEOUT = 30
 
 @pytest.fixture
 def file():
-    made = WatchdogFile.make()
-    yield made
-    made.close()
+    watchdog_file = WatchdogFile.make()
+    yield watchdog_file
+    watchdog_file.close()
 
 
 @pytest.fixture(autouse=True)
@@ -51,7 +51,7 @@ def test_child_without_ticks_is_asked_for_its_stacks(file, signals):
 
 
 @pytest.mark.parametrize("state", ["ticking", "starting", "closed", "task", "stopped"])
-def test_not_a_stall(file, signals, state):
+def test_states_that_are_not_reported_as_a_stall(file, signals, state):
     monitor = stalls.StallMonitor(file, 77, lambda: state == "stopped")
     if state != "starting":
         file.tick(is_watching=True)

@@ -20,7 +20,9 @@ VENDORS = [
 ]
 # The fields of ClaimedRow whose column has another name.
 COLUMNS = {"errors_text": "errors", "claimed_at": "last_attempted_at"}
-RETURNED = re.compile(r"(?:RETURNING|SELECT)\s+(priority,.*?)(?:\sFROM\s|$)", re.DOTALL)
+RETURNED_COLUMNS_RE = re.compile(
+    r"(?:RETURNING|SELECT)\s+(priority,.*?)(?:\sFROM\s|$)", re.DOTALL
+)
 
 
 def build(statements_class):
@@ -31,7 +33,9 @@ def build(statements_class):
 
 
 def returned_columns(module, sql):
-    listed = re.sub(r"DATE_PART\('epoch', (\w+)\)", r"\1", RETURNED.search(sql)[1])
+    listed = re.sub(
+        r"DATE_PART\('epoch', (\w+)\)", r"\1", RETURNED_COLUMNS_RE.search(sql)[1]
+    )
     listed = listed.replace(module._EXPIRES_IN, "expires_in").replace("::text", "")
     listed = re.sub(r"CASE WHEN nonce IS NULL THEN (\w+) END", r"\1", listed)
     return [column.strip() for column in listed.split(",")]

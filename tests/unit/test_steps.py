@@ -1,4 +1,4 @@
-"""worker.steps without a database: names, values, where a step is refused, who calls it."""
+"""Tests for context.step() and context.astep(), using an in-memory store."""
 
 import asyncio
 import os
@@ -22,15 +22,18 @@ from django_leasequeue.worker.run.timeout import RunTimeLimit
 from tests.support.helpers import DEADLINE, eventually, in_thread, together
 from tests.support.task_runs import arun, claimed, context_of, run
 
-# An answer that never comes.
+# A sentinel for a store response that never arrives.
 NEVER = object()
 
 
-class Store:
-    """Keeps steps in memory. `troubles`: what its next answers are instead."""
+class InMemoryStepStore:
+    """An in-memory step store.
 
-    def __init__(self, troubles=(), **recorded):
-        self.recorded, self.troubles = recorded, list(troubles)
+    `overrides` lists results or exceptions that replace its next responses.
+    """
+
+    def __init__(self, overrides=(), **recorded):
+        self.recorded, self.overrides = recorded, list(overrides)
         self.asked, self.firsts = [], []
 
     def names(self, job):
@@ -49,8 +52,8 @@ class Store:
     def _answer(self, asked, value):
         self.asked.append(asked)
         future = Future()
-        if self.troubles:
-            value = self.troubles.pop(0)
+        if self.overrides:
+            value = self.overrides.pop(0)
         if value is NEVER:
             return future
         if isinstance(value, Exception):
@@ -60,74 +63,77 @@ class Store:
         return future
 
 
-def away(pause=0.0, is_away=True):
+def outage_error(pause=0.0, is_away=True):
     error = StoreUnavailable(pause, is_away)
     error.__cause__ = InterfaceError("the line is dead")
     return error
 
 
 def context(store, **fields):
-    made = context_of(claimed(**fields))
-    made.step_store = store
-    return made
+    job_context = context_of(claimed(**fields))
+    job_context.step_store = store
+    return job_context
 
 
 def test_a_step_is_called_and_recorded():
-    store = Store()
-    one = context(store)
-    assert one.step("a", lambda *args, **kwargs: [*args, kwargs], 1, name=2) == [
+    store = InMemoryStepStore()
+    job_context = context(store)
+    assert job_context.step(
+        "a", lambda *args, **kwargs: [*args, kwargs], 1, name=2
+    ) == [
         1,
         {"name": 2},
     ]
     assert store.recorded == {"a": '[1,{"name":2}]'}
-    assert one._job.has_steps
-    assert store.asked == ["record"]  # of the first claim nothing can be there
+    assert job_context._job.has_steps
+    # On a job's first claim no steps can be stored yet, so nothing is read.
+    assert store.asked == ["record"]
 
 
-def test_what_is_recorded_is_returned_without_a_call():
-    store = Store(a={"paid": True}, b=None)
-    one = context(store, claims=2)
-    assert one.step("a", pytest.fail) == {"paid": True}
-    assert one.step("b", pytest.fail) is None
+def test_recorded_step_is_returned_without_calling_it():
+    store = InMemoryStepStore(a={"paid": True}, b=None)
+    job_context = context(store, claims=2)
+    assert job_context.step("a", pytest.fail) == {"paid": True}
+    assert job_context.step("b", pytest.fail) is None
     assert store.asked == ["names", "result", "result"]
 
 
-def test_only_the_first_that_is_recorded_is_said_to_be():
-    store = Store(a=1)
-    one = context(store, claims=2)
+def test_only_the_first_step_recorded_in_a_run_is_flagged_first():
+    store = InMemoryStepStore(a=1)
+    job_context = context(store, claims=2)
     for name in "abc":
-        one.step(name, int)
+        job_context.step(name, int)
     assert store.firsts == [True, False]
 
 
-def test_a_name_is_used_once_in_a_run():
-    one = context(Store())
-    one.step("a", int)
+def test_step_name_cannot_be_reused_in_a_run():
+    job_context = context(InMemoryStepStore())
+    job_context.step("a", int)
     with pytest.raises(StepRefused, match=r"'a' of job 41 .* already used") as caught:
-        one.step("a", pytest.fail)
+        job_context.step("a", pytest.fail)
     assert (caught.value.job_id, caught.value.name) == (41, "a")
-    again = context(Store(a=1), claims=2)
-    again.step("a", int)
+    retry_context = context(InMemoryStepStore(a=1), claims=2)
+    retry_context.step("a", int)
     with pytest.raises(StepRefused):
-        again.step("a", int)
+        retry_context.step("a", int)
 
 
 def test_a_step_that_failed_may_be_tried_again():
-    store = Store()
-    one = context(store)
+    store = InMemoryStepStore()
+    job_context = context(store)
     with pytest.raises(ZeroDivisionError):
-        one.step("a", lambda: 1 / 0)
+        job_context.step("a", lambda: 1 / 0)
     assert store.recorded == {}
-    assert one.step("a", lambda: 1) == 1
+    assert job_context.step("a", lambda: 1) == 1
 
 
 @pytest.mark.parametrize(
     ("name", "error"),
     [("", ValueError), ("x" * 256, ValueError), ("a\0", ValueError), (7, TypeError)],
 )
-def test_names_that_are_none(name, error):
+def test_invalid_step_names(name, error):
     with pytest.raises(error, match="name of a step"):
-        context(Store()).step(name, pytest.fail)
+        context(InMemoryStepStore()).step(name, pytest.fail)
 
 
 @pytest.mark.parametrize(
@@ -138,175 +144,182 @@ def test_names_that_are_none(name, error):
         ("x" * 2**20, "longer than the 1,048,576 bytes"),
     ],
 )
-def test_what_is_not_small_json_is_told_once_it_has_run(value, why):
-    store = Store()
-    one = context(store)
+def test_unstorable_step_result_raises_after_the_call(value, why):
+    store = InMemoryStepStore()
+    job_context = context(store)
     with pytest.raises((TypeError, ValueError), match=why) as caught:
-        one.step("a", lambda: value)
+        job_context.step("a", lambda: value)
     assert "a retry would run it again" in caught.value.__notes__[0]
     assert store.recorded == {}
 
 
-def test_a_recorded_result_that_is_broken():
-    one = context(Store(a=BrokenJSON("{")), claims=2)
+def test_corrupt_recorded_result_raises():
+    job_context = context(InMemoryStepStore(a=BrokenJSON("{")), claims=2)
     with pytest.raises(ValueError, match="step 'a' is not JSON"):
-        one.step("a", pytest.fail)
+        job_context.step("a", pytest.fail)
 
 
-def test_steps_in_steps():
-    store = Store()
-    one = context(store)
-    outer = one.step("outer", lambda: one.step("inner", lambda: 1) + 1)
+def test_nested_steps():
+    store = InMemoryStepStore()
+    job_context = context(store)
+    outer = job_context.step("outer", lambda: job_context.step("inner", lambda: 1) + 1)
     assert outer == 2
     assert store.recorded == {"inner": "1", "outer": "2"}
-    again = context(Store(inner=1), claims=2)
-    assert again.step("outer", lambda: again.step("inner", pytest.fail) + 1) == 2
+    retry_context = context(InMemoryStepStore(inner=1), claims=2)
+    assert (
+        retry_context.step(
+            "outer", lambda: retry_context.step("inner", pytest.fail) + 1
+        )
+        == 2
+    )
 
 
 def test_steps_in_threads():
-    """One object for all threads, and of one name only one call."""
-    store = Store()
-    one, calls = context(store), []
+    """Threads can share a context, and only one of them can run a step of a given name."""
+    store = InMemoryStepStore()
+    job_context, calls = context(store), []
 
     def step(number):
-        return one.step(f"s{number}", lambda: calls.append(number) or number)
+        return job_context.step(f"s{number}", lambda: calls.append(number) or number)
 
     assert sorted(together(8, step)) == list(range(8))
     assert len(store.recorded) == 8
 
     def same(number):
-        return one.step("same", lambda: calls.append("same"))
+        return job_context.step("same", lambda: calls.append("same"))
 
     ended = together(8, same, return_exceptions=True)
     assert [type(end) for end in ended].count(StepRefused) == 7
     assert calls.count("same") == 1
 
 
-def test_it_looks_whether_the_run_still_counts():
-    one = context(Store())
-    one.cancel()
+def test_step_checks_for_cancellation_and_a_lost_lease():
+    job_context = context(InMemoryStepStore())
+    job_context.cancel()
     with pytest.raises(JobCancelled):
-        one.step("a", pytest.fail)
-    one.lose("taken")
+        job_context.step("a", pytest.fail)
+    job_context.lose("taken")
     with pytest.raises(JobRunAborted, match="taken"):
-        one.step("b", pytest.fail)
+        job_context.step("b", pytest.fail)
 
 
 def test_a_refused_record_ends_the_run():
-    store = Store([JobRunAborted(41, "another has it")])
-    one = context(store)
+    store = InMemoryStepStore([JobRunAborted(41, "another has it")])
+    job_context = context(store)
     with pytest.raises(JobRunAborted, match="another has it"):
-        one.step("a", int)
-    assert one.lost_why == "another has it"
+        job_context.step("a", int)
+    assert job_context.lost_why == "another has it"
 
 
-def test_a_busy_row_is_tried_again():
-    store = Store([False, False])
+def test_recording_is_retried_while_the_row_is_locked():
+    store = InMemoryStepStore([False, False])
     context(store).step("a", int)
     assert store.asked == ["record"] * 3
 
 
-def test_while_the_database_is_away_it_is_tried_again():
-    store = Store([away()] * 5, a=1)
-    one = context(store, claims=2)
-    assert one.step("a", pytest.fail) == 1
-    store.troubles = [away()] * 5
-    one.step("b", int)
+def test_store_calls_are_retried_during_an_outage():
+    store = InMemoryStepStore([outage_error()] * 5, a=1)
+    job_context = context(store, claims=2)
+    assert job_context.step("a", pytest.fail) == 1
+    store.overrides = [outage_error()] * 5
+    job_context.step("b", int)
     assert store.recorded["b"] == "0"
 
 
-def test_while_the_database_is_away_it_is_tried_until_the_lease_ends():
-    store = Store([away(60)])
-    one = context(store)
+def test_retries_during_an_outage_stop_when_the_lease_ends():
+    store = InMemoryStepStore([outage_error(60)])
+    job_context = context(store)
 
     def last_words():
-        one._job.renewed_at = clock.now() - 1000
+        job_context._job.renewed_at = clock.now() - 1000
 
     with pytest.raises(JobRunAborted, match="not be renewed in time"):
-        one.step("a", last_words)
+        job_context.step("a", last_words)
     assert store.recorded == {}
 
 
-def test_an_answer_that_never_comes_is_awaited_until_the_lease_ends():
-    one = context(Store([NEVER]))
+def test_hung_store_call_is_awaited_until_the_lease_is_lost():
+    job_context = context(InMemoryStepStore([NEVER]))
     started = threading.Event()
 
     def ask():
         with pytest.raises(JobRunAborted):
-            one.step("a", started.set)
+            job_context.step("a", started.set)
 
     with in_thread(ask):
         assert started.wait(60)
-        one.lose("as the test wants it")
+        job_context.lose("as the test wants it")
 
 
-def test_what_a_server_that_answers_does_not_take_is_raised():
-    """Else the run would ask for ever, since its lease is renewed."""
-    store = Store([away(is_away=False)] * 3)
+def test_error_from_a_reachable_database_is_raised():
+    """Otherwise the run would retry forever, since its lease keeps being renewed."""
+    store = InMemoryStepStore([outage_error(is_away=False)] * 3)
     with pytest.raises(InterfaceError, match="the line is dead"):
         context(store).step("a", int)
     with pytest.raises(DataError):
-        context(Store([DataError("too long")])).step("a", int)
+        context(InMemoryStepStore([DataError("too long")])).step("a", int)
 
 
 def test_an_atomic_task_has_no_steps():
-    one = context(Store())
-    one.task = TaskOptions(name="x", func=int, atomic=True)
+    job_context = context(InMemoryStepStore())
+    job_context.task = TaskOptions(name="x", func=int, atomic=True)
     with pytest.raises(StepRefused, match="the task is atomic"):
-        one.step("a", pytest.fail)
+        job_context.step("a", pytest.fail)
 
 
 def test_a_process_that_the_task_forks_has_no_steps(monkeypatch):
-    one = context(Store())
-    one.step("a", int)
+    job_context = context(InMemoryStepStore())
+    job_context.step("a", int)
     monkeypatch.setattr(os, "getpid", lambda: -1)
     with pytest.raises(StepRefused, match="forked"):
-        one.step("b", pytest.fail)
+        job_context.step("b", pytest.fail)
 
 
 # --- In an event loop
 
 
-async def aint():
+async def async_return_one():
     await asyncio.sleep(0)
     return 1
 
 
-def test_astep_takes_either_kind():
-    store = Store()
-    one = context(store)
+def test_astep_accepts_sync_and_async_functions():
+    store = InMemoryStepStore()
+    job_context = context(store)
 
     async def task():
         here = threading.get_ident()
-        assert await one.astep("a", aint) == 1
-        assert await one.astep("b", threading.get_ident) != here
-        assert await one.astep("c", lambda: aint()) == 1
+        assert await job_context.astep("a", async_return_one) == 1
+        assert await job_context.astep("b", threading.get_ident) != here
+        assert await job_context.astep("c", lambda: async_return_one()) == 1
 
     asyncio.run(task())
     assert set(store.recorded) == set("abc")
 
 
-def test_astep_returns_what_is_recorded():
-    one = context(Store(a=7), claims=2)
-    assert asyncio.run(one.astep("a", pytest.fail)) == 7
+def test_astep_returns_the_recorded_result():
+    job_context = context(InMemoryStepStore(a=7), claims=2)
+    assert asyncio.run(job_context.astep("a", pytest.fail)) == 7
 
 
-def test_steps_beside_each_other():
-    store = Store([away(), False, away()])
-    one = context(store)
+def test_concurrent_asteps():
+    store = InMemoryStepStore([outage_error(), False, outage_error()])
+    job_context = context(store)
 
     async def task():
         names = [f"s{number}" for number in range(8)]
-        return await asyncio.gather(*(one.astep(name, aint) for name in names))
+        return await asyncio.gather(
+            *(job_context.astep(name, async_return_one) for name in names)
+        )
 
     assert asyncio.run(task()) == [1] * 8
     assert len(store.recorded) == 8
 
 
-def test_astep_does_not_hold_up_the_loop():
-    """Others run while it waits for the database."""
-    future, asked, store = Future(), asyncio.Event(), Store()
-    one = context(store)
+def test_astep_does_not_block_the_event_loop():
+    """Other coroutines keep running while astep() waits for the database."""
+    future, asked, store = Future(), asyncio.Event(), InMemoryStepStore()
+    job_context = context(store)
 
     def record(*_):
         asked.set()
@@ -315,7 +328,7 @@ def test_astep_does_not_hold_up_the_loop():
     store.record = record
 
     async def task():
-        waiting = asyncio.create_task(one.astep("a", aint))
+        waiting = asyncio.create_task(job_context.astep("a", async_return_one))
         await asked.wait()
         assert not waiting.done()
         with ThreadPoolExecutor(1) as pool:
@@ -326,13 +339,13 @@ def test_astep_does_not_hold_up_the_loop():
 
 
 def test_astep_is_cancelled_like_any_await(monkeypatch):
-    """Though not at once: what it has done is recorded if that is possible."""
+    """The cancellation is briefly delayed, to record the finished step if possible."""
     monkeypatch.setattr(steps, "_RECORDING", 0.01)
-    one = context(Store([NEVER]))
+    job_context = context(InMemoryStepStore([NEVER]))
 
     async def task():
-        waiting = asyncio.create_task(one.astep("a", aint))
-        while not one.step_store.asked:
+        waiting = asyncio.create_task(job_context.astep("a", async_return_one))
+        while not job_context.step_store.asked:
             await asyncio.sleep(0)
         waiting.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -341,44 +354,46 @@ def test_astep_is_cancelled_like_any_await(monkeypatch):
     asyncio.run(task())
 
 
-def test_the_wrong_method_is_told():
-    one = context(Store())
+def test_step_in_async_code_or_with_a_coroutine_raises():
+    job_context = context(InMemoryStepStore())
 
     async def task():
-        one.step("a", pytest.fail)
+        job_context.step("a", pytest.fail)
 
     with pytest.raises(SynchronousOnlyOperation, match=r"await context\.astep"):
         asyncio.run(task())
     with pytest.raises(TypeError, match="coroutine function"):
-        one.step("a", aint)
+        job_context.step("a", async_return_one)
     with pytest.raises(TypeError, match="of type coroutine"):
-        one.step("a", lambda: aint())
+        job_context.step("a", lambda: async_return_one())
 
 
-# --- Steps beside one that fails, and a task that ends without them
+# --- Steps that are still running when the task fails or returns
 
 
 def run_with(store, task, by=run, seconds=None):
-    """Run a task with these steps; return the outcome and the order of what `task` notes."""
-    job, noted = claimed(max_attempts=5), []
-    one = JobContext(job, None, threading.Event(), RunTimeLimit(seconds))
-    one.step_store = store
+    """Run a task with this step store. Return the outcome and the events that it noted."""
+    job, events = claimed(max_attempts=5), []
+    job_context = JobContext(job, None, threading.Event(), RunTimeLimit(seconds))
+    job_context.step_store = store
 
     def call(context):
-        return task(context, noted.append)
+        return task(context, events.append)
 
     async def acall(context):
-        return await task(context, noted.append)
+        return await task(context, events.append)
 
     function = acall if iscoroutinefunction(task) else call
-    outcome = by(function, job=job, context=one, options={"takes_context": True})
-    noted.append("over")
-    return outcome, noted
+    outcome = by(
+        function, job=job, context=job_context, options={"takes_context": True}
+    )
+    events.append("over")
+    return outcome, events
 
 
 def test_a_step_in_another_thread_is_awaited_and_recorded():
-    """So a retry neither runs beside it nor runs it again."""
-    store, begun = Store(), threading.Event()
+    """This keeps a retry from overlapping with the step or running it again."""
+    store, begun = InMemoryStepStore(), threading.Event()
 
     def task(context, note):
         def slow():
@@ -397,16 +412,16 @@ def test_a_step_in_another_thread_is_awaited_and_recorded():
         assert begun.wait(DEADLINE)
         raise ValueError
 
-    outcome, noted = run_with(store, task)
+    outcome, events = run_with(store, task)
     assert isinstance(outcome, RetryLater)
-    assert noted.index("slow") < noted.index("over")
+    assert events.index("slow") < events.index("over")
     assert store.recorded == {"slow": "1"}
 
 
 @pytest.mark.parametrize("by", [run, arun])
-def test_coroutines_beside_one_that_fails_are_cancelled(by):
-    """With time to clean up; one that is between two steps as well."""
-    store = Store()
+def test_sibling_coroutines_are_cancelled_when_a_step_fails(by):
+    """They get time to clean up. This includes a coroutine that is between two steps."""
+    store = InMemoryStepStore()
 
     async def task(context, note):
         ready = asyncio.Barrier(3)
@@ -420,7 +435,7 @@ def test_coroutines_beside_one_that_fails_are_cancelled(by):
                 note(name)
 
         async def in_between():
-            await context.astep("first", aint)
+            await context.astep("first", async_return_one)
             await wait("between")
 
         async def fail():
@@ -433,17 +448,17 @@ def test_coroutines_beside_one_that_fails_are_cancelled(by):
             context.astep("fails", fail),
         )
 
-    outcome, noted = run_with(store, task, by)
+    outcome, events = run_with(store, task, by)
     assert isinstance(outcome, RetryLater)
-    assert sorted(noted[:2]) == ["between", "within"] and noted[2:] == ["over"]
+    assert sorted(events[:2]) == ["between", "within"] and events[2:] == ["over"]
     assert store.recorded == {"first": "1"}
 
 
 @pytest.mark.parametrize("by", [run, arun])
 @pytest.mark.parametrize("in_group", [False, True], ids=["gather", "TaskGroup"])
-def test_a_plain_function_beside_one_that_fails_is_awaited(by, in_group):
-    """It is recorded; one that has not begun, since they share a thread, never does."""
-    store = Store()
+def test_running_sync_step_is_awaited_when_a_sibling_fails(by, in_group):
+    """The running step is recorded. A step queued behind it in the same thread never starts."""
+    store = InMemoryStepStore()
 
     async def task(context, note):
         begun, loop = asyncio.Event(), asyncio.get_running_loop()
@@ -456,7 +471,7 @@ def test_a_plain_function_beside_one_that_fails_is_awaited(by, in_group):
 
         async def fail():
             await begun.wait()
-            # Once the others have been cancelled.
+            # Let the slow step finish only after the other steps have been cancelled.
             loop.call_later(0.01, failed.set)
             raise ValueError
 
@@ -471,16 +486,16 @@ def test_a_plain_function_beside_one_that_fails_is_awaited(by, in_group):
             for step in steps:
                 group.create_task(step)
 
-    outcome, noted = run_with(store, task, by)
+    outcome, events = run_with(store, task, by)
     assert isinstance(outcome, RetryLater)
-    assert noted == ["slow", "over"]
+    assert events == ["slow", "over"]
     assert store.recorded == {"slow": "null"}
 
 
-def test_a_step_that_is_cancelled_while_it_is_recorded():
-    """Its function has returned, so the answer of the database is awaited."""
-    store, answer = Store(), Future()
-    one = context(store)
+def test_step_cancelled_while_recording_waits_for_the_database():
+    """The step's function has already returned, so its result is worth recording."""
+    store, answer = InMemoryStepStore(), Future()
+    job_context = context(store)
 
     async def task():
         asked = asyncio.Event()
@@ -490,7 +505,7 @@ def test_a_step_that_is_cancelled_while_it_is_recorded():
             return answer
 
         store.record = record
-        step = asyncio.create_task(one.astep("a", aint))
+        step = asyncio.create_task(job_context.astep("a", async_return_one))
         await asked.wait()
         step.cancel()
         await asyncio.sleep(0)
@@ -502,16 +517,16 @@ def test_a_step_that_is_cancelled_while_it_is_recorded():
     asyncio.run(task())
 
 
-def test_a_plain_function_under_a_timeout_of_asyncio():
-    """That knows its own cancel again, and the step is recorded all the same."""
-    store, over = Store(), threading.Event()
-    one = context(store)
+def test_sync_step_inside_asyncio_timeout():
+    """asyncio.timeout() still recognizes its own cancellation, and the step is recorded."""
+    store, over = InMemoryStepStore(), threading.Event()
+    job_context = context(store)
 
     async def task():
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0) as limit:
                 asyncio.get_running_loop().call_later(0.01, over.set)
-                await one.astep("a", over.wait, DEADLINE)
+                await job_context.astep("a", over.wait, DEADLINE)
         assert limit.expired()
 
     asyncio.run(task())
@@ -519,8 +534,8 @@ def test_a_plain_function_under_a_timeout_of_asyncio():
 
 @pytest.mark.parametrize("by", [run, arun])
 @pytest.mark.parametrize("error", [Cancel("enough"), Discard()])
-def test_a_job_that_is_to_end_waits_for_steps_until_its_timeout(by, error):
-    """After that its process would be killed, and the job run again."""
+def test_cancel_and_discard_wait_for_steps_only_until_the_timeout(by, error):
+    """If it waited longer, the process would be killed and the job would run again."""
     begun, over = threading.Event(), threading.Event()
 
     def slow():
@@ -537,13 +552,13 @@ def test_a_job_that_is_to_end_waits_for_steps_until_its_timeout(by, error):
 
     try:
         function = task if by is run else atask
-        outcome, _ = run_with(Store(), function, by, seconds=0.5)
+        outcome, _ = run_with(InMemoryStepStore(), function, by, seconds=0.5)
     finally:
         over.set()
     assert isinstance(outcome, Cancelled | Failed)
 
 
-def test_a_task_that_succeeds_waits_for_nothing():
+def test_successful_task_does_not_wait_for_running_steps():
     begun, over = threading.Event(), threading.Event()
 
     def task(context, note):
@@ -554,7 +569,7 @@ def test_a_task_that_succeeds_waits_for_nothing():
         threading.Thread(target=context.step, args=("slow", slow)).start()
         assert begun.wait(DEADLINE)
 
-    outcome, _ = run_with(Store(), task)
+    outcome, _ = run_with(InMemoryStepStore(), task)
     assert not over.is_set()
     over.set()
     assert isinstance(outcome, Succeeded)

@@ -1,4 +1,4 @@
-"""worker.threads: how a worker is told to end."""
+"""Tests for requesting a graceful or immediate stop of a worker."""
 
 import os
 import signal
@@ -24,7 +24,7 @@ def stop():
     return stop
 
 
-def test_the_level_only_rises_and_each_rise_wakes(stop):
+def test_stop_level_only_increases_and_each_increase_wakes(stop):
     assert not stop.asked
     stop.request(Level.GRACEFUL, "first")
     since = stop.since
@@ -37,17 +37,17 @@ def test_the_level_only_rises_and_each_rise_wakes(stop):
 
 
 @pytest.mark.parametrize("number", STOPPING)
-def test_148_a_first_signal_stops_gracefully_a_second_at_once(stop, number):
-    former = signal.getsignal(number)
+def test_first_signal_stops_gracefully_and_second_immediately(stop, number):
+    previous_handler = signal.getsignal(number)
     with handled(stopper(stop)):
         os.kill(os.getpid(), number)
         assert (stop.level, stop.why) == (Level.GRACEFUL, number.name)
         os.kill(os.getpid(), number)
         assert stop.level is Level.AT_ONCE
-    assert signal.getsignal(number) is former
+    assert signal.getsignal(number) is previous_handler
 
 
-def test_150_off_the_main_thread_the_hosts_handlers_stay(stop):
+def test_signal_handlers_are_unchanged_outside_the_main_thread(stop):
     handlers = [signal.getsignal(number) for number in STOPPING]
     inside = threading.Event()
 
@@ -61,13 +61,15 @@ def test_150_off_the_main_thread_the_hosts_handlers_stay(stop):
     assert inside.is_set()
 
 
-def test_who_stops_a_worker_is_told_what_follows(stop):
+def test_stop_message_explains_what_happens_next(stop):
     stop.request(Level.GRACEFUL, "SIGINT")
     assert what_follows(stop, 0, 25) == ""
-    told = what_follows(stop, 1, 25)
-    assert told.startswith("1 running job has 25 s to finish. A second Ctrl-C stops")
+    message = what_follows(stop, 1, 25)
+    assert message.startswith("1 running job has 25 s to finish. A second Ctrl-C stops")
     stop.why = "SIGTERM"
-    told = what_follows(stop, 3, 0.5)
-    assert told.startswith("3 running jobs have 0.5 s to finish. A second signal stops")
+    message = what_follows(stop, 3, 0.5)
+    assert message.startswith(
+        "3 running jobs have 0.5 s to finish. A second signal stops"
+    )
     stop.request(Level.AT_ONCE, "SIGTERM")
     assert what_follows(stop, 3, 25) == ""

@@ -1,4 +1,4 @@
-"""worker.threads: what signals do while a worker runs."""
+"""Tests for the signal handlers that are installed while a worker runs."""
 
 import os
 import signal
@@ -11,55 +11,55 @@ from django_leasequeue.worker.stopping import handled
 
 @pytest.fixture
 def terminate():
-    """Restores what SIGTERM does."""
-    former = signal.getsignal(signal.SIGTERM)
+    """Yield SIGTERM, and restore its handler after the test."""
+    previous_handler = signal.getsignal(signal.SIGTERM)
     yield signal.SIGTERM
-    signal.signal(signal.SIGTERM, former)
+    signal.signal(signal.SIGTERM, previous_handler)
 
 
 @pytest.fixture
 def hangup():
-    """Restores what SIGHUP does."""
-    former = signal.getsignal(signal.SIGHUP)
+    """Yield SIGHUP, and restore its handler after the test."""
+    previous_handler = signal.getsignal(signal.SIGHUP)
     yield signal.SIGHUP
-    signal.signal(signal.SIGHUP, former)
+    signal.signal(signal.SIGHUP, previous_handler)
 
 
-def test_a_signal_is_handled_and_its_former_handler_comes_back(hangup):
+def test_signal_is_handled_and_the_previous_handler_is_restored(hangup):
     signal.signal(hangup, signal.default_int_handler)
-    heard = []
-    with handled(heard.append):
+    received = []
+    with handled(received.append):
         os.kill(os.getpid(), hangup)
-    assert heard == [hangup]
+    assert received == [hangup]
     assert signal.getsignal(hangup) is signal.default_int_handler
 
 
-def test_a_signal_that_is_ignored_stays_so_as_nohup_wants_it(hangup):
+def test_ignored_sighup_stays_ignored_for_nohup(hangup):
     signal.signal(hangup, signal.SIG_IGN)
-    heard = []
-    with handled(heard.append):
+    received = []
+    with handled(received.append):
         os.kill(os.getpid(), hangup)
         assert signal.getsignal(hangup) is signal.SIG_IGN
-    assert heard == []
+    assert received == []
     assert signal.getsignal(hangup) is signal.SIG_IGN
 
 
-def test_sigterm_is_heard_whatever_the_program_that_started_this_one_thinks_of_it(
+def test_sigterm_is_handled_even_if_inherited_as_ignored_or_blocked(
     terminate,
 ):
-    """As one with `trap '' TERM` in its entrypoint."""
+    """This happens if an entrypoint script contains `trap '' TERM`."""
     signal.signal(terminate, signal.SIG_IGN)
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, [terminate])
-    heard = []
+    received = []
     try:
-        with handled(heard.append) as take_again:
+        with handled(received.append) as reinstall_handlers:
             os.kill(os.getpid(), terminate)
-            assert heard == [terminate]
-            # As a module may do that is imported now.
+            assert received == [terminate]
+            # Simulate a module that changes the handler when it's imported.
             signal.signal(terminate, signal.SIG_IGN)
-            take_again()
+            reinstall_handlers()
             os.kill(os.getpid(), terminate)
-            assert heard == [terminate] * 2
+            assert received == [terminate] * 2
         assert signal.getsignal(terminate) is signal.SIG_IGN
         assert terminate in signal.pthread_sigmask(signal.SIG_BLOCK, [])
     finally:
@@ -67,7 +67,7 @@ def test_sigterm_is_heard_whatever_the_program_that_started_this_one_thinks_of_i
 
 
 def test_a_signal_ends_the_command_before_the_worker_runs(terminate, monkeypatch):
-    """As the first process of a container it would get none that it does not handle."""
+    """As PID 1 in a container, a process only receives signals that it has a handler for."""
 
     def start(*args, **options):
         assert signal.getsignal(terminate) is not signal.SIG_DFL

@@ -1,4 +1,4 @@
-"""The matrix's sum is in pytest's own words, and adds up."""
+"""Tests for how the test runner parses and totals pytest's summary lines."""
 
 import sys
 from pathlib import Path
@@ -26,18 +26,18 @@ def test_counts_are_read_from_the_last_line(line, counts):
     assert suite_runs.counted(f"dots\n{line}\n") == counts
 
 
-def test_an_earlier_sum_in_the_log_does_not_count():
+def test_earlier_summary_lines_are_ignored():
     log = "=== 99 passed in 1.00s ===\nthat was a test's own output\n== 1 passed in 1.00s =="
     assert suite_runs.counted(log) == {"passed": 1}
 
 
-def test_counts_are_said_in_pytests_order():
+def test_counts_are_formatted_in_pytest_order():
     counts = {"errors": 1, "skipped": 2, "passed": 3, "failed": 0}
     assert suite_runs.in_words(counts) == "3 passed, 2 skipped, 1 error"
     assert suite_runs.in_words({}) == ""
 
 
-def test_run_that_cannot_count_is_an_error(tmp_path, monkeypatch):
+def test_run_without_a_summary_is_an_error(tmp_path, monkeypatch):
     monkeypatch.setattr(suite_runs, "RESULTS", tmp_path)
     run = suite_runs.Run(
         "3.13 6.1 sqlite", [sys.executable, "-c", "raise SystemExit(3)"]
@@ -48,7 +48,7 @@ def test_run_that_cannot_count_is_an_error(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("code", "word"), [(0, "passed"), (1, "failed")])
-def test_another_command_counts_as_one(tmp_path, monkeypatch, code, word):
+def test_non_pytest_command_counts_as_one_test(tmp_path, monkeypatch, code, word):
     monkeypatch.setattr(suite_runs, "RESULTS", tmp_path)
     command = [sys.executable, "-c", f"raise SystemExit({code})"]
     run = suite_runs.Run("chaos sqlite", command, is_pytest=False)
@@ -62,13 +62,13 @@ def test_run_is_marked_and_leaves_no_process(tmp_path, monkeypatch):
     sleep = [sys.executable, "-c", "import time; time.sleep(600)"]
     run = suite_runs.Run("left over", [sys.executable, "-c", leave, *sleep])
     suite_runs.Runner(1, lambda run: None).run([run])
-    left = int(run.log.read_text())
-    # A kill takes effect in its own time.
-    helpers.eventually(lambda: has_ended(left))
+    leftover_pid = int(run.log.read_text())
+    # A killed process doesn't disappear immediately.
+    helpers.eventually(lambda: has_ended(leftover_pid))
 
 
 def has_ended(pid):
-    """Whether a process is gone, or only its entry waits for init."""
+    """Return whether the process has exited, even if it's still a zombie."""
     try:
         status = Path(f"/proc/{pid}/stat").read_text()
     except OSError:

@@ -1,4 +1,4 @@
-"""management.terminal: what jobs hold is shown, and nothing of it is obeyed."""
+"""Tests that management commands print job data with control characters escaped."""
 
 import io
 import json
@@ -13,8 +13,9 @@ from django.core.management.base import OutputWrapper
 from django_leasequeue.management.terminal import Screen, as_json
 from django_leasequeue.worker.log import safe
 
-# Clears the screen, sets the title, pastes into the shell, hides, turns the direction.
-EVIL = (
+# Escape sequences that clear the screen, set the window title, write to the clipboard,
+# hide text and reverse its direction, followed by rich markup.
+CONTROL_SEQUENCES = (
     "\x1b[2J\x1b]0;owned\x07\x1b]52;c;cm0=\x07\x9b8m\u202eabc\u2028[red]x[/] :boom:\r"
 )
 
@@ -26,7 +27,7 @@ class Terminal(io.StringIO):
         return True
 
 
-def drawn(stream, draw, **options):
+def render(stream, draw, **options):
     draw(Screen(OutputWrapper(stream), **options))
     return stream.getvalue()
 
@@ -43,30 +44,34 @@ def drawn(stream, draw, **options):
         (7, "7"),
     ],
 )
-def test_safe(text, shown):
+def test_safe_escapes_control_characters(text, shown):
     assert safe(text) == shown
 
 
-def test_safe_with_lines():
+def test_safe_can_keep_newlines_and_tabs():
     assert safe("a\r\nb\tc\x1b\rd", lines=True) == "a\nb\tc\\x1b\\rd"
 
 
-def test_safe_for_a_terminal_that_can_show_less():
+def test_safe_escapes_characters_outside_the_encoding():
     assert safe("Zoë 漢", "latin-1") == r"Zoë \u6f22"
     assert safe("Zoë", "ascii") == r"Zo\xeb"
 
 
 @pytest.mark.parametrize("color", [True, False])
 @pytest.mark.parametrize("stream", [Terminal, io.StringIO])
-def test_nothing_on_the_screen_is_obeyed(stream, color):
-    """Of control characters there are line breaks, and colours of our own if at all."""
+def test_screen_output_has_no_control_characters_from_data(stream, color):
+    """The only control characters left are newlines and the command's own color codes."""
 
     def draw(screen):
-        screen.table(["id", EVIL], [[EVIL, "failed"], [None, 3]], {EVIL})
-        screen.facts([("error", f"{EVIL}\n{EVIL}")])
-        screen.text(EVIL)
+        screen.table(
+            ["id", CONTROL_SEQUENCES],
+            [[CONTROL_SEQUENCES, "failed"], [None, 3]],
+            {CONTROL_SEQUENCES},
+        )
+        screen.facts([("error", f"{CONTROL_SEQUENCES}\n{CONTROL_SEQUENCES}")])
+        screen.text(CONTROL_SEQUENCES)
 
-    text = drawn(stream(), draw, color=color)
+    text = render(stream(), draw, color=color)
     for style in ("\x1b[1m", "\x1b[0m", "\x1b[2m", "\x1b[31m", "\x1b[1;31m"):
         text = text.replace(style, "")
     assert not [char for char in text if char < " " and char != "\n"]
@@ -75,7 +80,7 @@ def test_nothing_on_the_screen_is_obeyed(stream, color):
     assert "[red]x[/]:boom:" in folded
 
 
-def test_a_reader_who_has_enough_stops_nothing():
+def test_closed_output_pipe_is_ignored():
     reader, writer = os.pipe()
     os.close(reader)
     with open(writer, "w") as stream:
@@ -84,21 +89,21 @@ def test_a_reader_who_has_enough_stops_nothing():
         screen.text("two")
 
 
-def test_a_terminal_gets_sentences_broken_between_words(monkeypatch):
+def test_text_is_word_wrapped_on_a_terminal(monkeypatch):
     monkeypatch.setenv("COLUMNS", "20")
     text = "5 jobs in queue web-hooks"
-    assert drawn(Terminal(), lambda screen: screen.text(text)).splitlines() == [
+    assert render(Terminal(), lambda screen: screen.text(text)).splitlines() == [
         "5 jobs in queue",
         "    web-hooks",
     ]
-    assert drawn(io.StringIO(), lambda screen: screen.text(text)) == f"{text}\n"
-    kept = drawn(Terminal(), lambda screen: screen.text(text, lines=True))
+    assert render(io.StringIO(), lambda screen: screen.text(text)) == f"{text}\n"
+    kept = render(Terminal(), lambda screen: screen.text(text, lines=True))
     assert kept == f"{text}\n"
 
 
-def test_a_table():
+def test_table_layout():
     rows = [[1, "failed", None], [22, "pending", "x" * 300]]
-    text = drawn(
+    text = render(
         io.StringIO(), lambda screen: screen.table(["id", "status", "q"], rows, "q")
     )
     assert text.splitlines() == [
@@ -112,15 +117,15 @@ def test_colours_are_for_terminals_only():
     def draw(screen):
         screen.table(["status"], [["failed"]], ())
 
-    assert "\x1b[31m" in drawn(Terminal(), draw)
-    assert "\x1b" not in drawn(Terminal(), draw, color=False)
-    assert "\x1b" not in drawn(io.StringIO(), draw)
-    assert "\x1b[31m" in drawn(io.StringIO(), draw, color=True)
+    assert "\x1b[31m" in render(Terminal(), draw)
+    assert "\x1b" not in render(Terminal(), draw, color=False)
+    assert "\x1b" not in render(io.StringIO(), draw)
+    assert "\x1b[31m" in render(io.StringIO(), draw, color=True)
 
 
 def test_json_is_ascii():
     value = {
-        "text": EVIL,
+        "text": CONTROL_SEQUENCES,
         "at": datetime(2026, 1, 2, tzinfo=UTC),
         "span": timedelta(minutes=1),
         "token": UUID(int=7),
@@ -128,7 +133,7 @@ def test_json_is_ascii():
     text = as_json(value)
     assert text.isascii() and not [c for c in text if c < " " and c != "\n"]
     assert json.loads(text) == {
-        "text": EVIL,
+        "text": CONTROL_SEQUENCES,
         "at": "2026-01-02T00:00:00+00:00",
         "span": 60.0,
         "token": str(UUID(int=7)),
@@ -153,6 +158,6 @@ def test_json_is_ascii():
         "prunejobs --queue",
     ],
 )
-def test_a_name_that_is_not_utf_8_is_a_usage_error(command):
+def test_invalid_utf_8_argument_is_a_usage_error(command):
     with pytest.raises(CommandError, match="is not valid UTF-8"):
         call_command(*command.split(), "caf\udce9")

@@ -1,4 +1,4 @@
-"""worker.threads: no process goes on without a thread that it needs."""
+"""Tests that a worker process exits if one of its essential threads fails."""
 
 import subprocess
 import sys
@@ -20,14 +20,14 @@ threading.Event().wait()
 
 
 @pytest.mark.parametrize("error", ["ValueError('broken')", "SystemExit(0)"])
-def test_a_process_ends_with_a_thread_that_it_needs(error):
-    ended = subprocess.run(
+def test_process_exits_when_an_essential_thread_fails(error):
+    process = subprocess.run(
         [sys.executable, "-c", PROGRAM.format(error=error)],
         cwd=ROOT,
         capture_output=True,
         text=True,
         timeout=120,
     )
-    assert ended.returncode == 70
-    assert "leasequeue-keeper failed" in ended.stderr
-    assert error.partition("(")[0] in ended.stderr
+    assert process.returncode == 70
+    assert "leasequeue-keeper failed" in process.stderr
+    assert error.partition("(")[0] in process.stderr

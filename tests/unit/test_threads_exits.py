@@ -1,4 +1,4 @@
-"""worker.threads: the end of a process at once."""
+"""Tests for exit_now(), which ends a process immediately."""
 
 import subprocess
 import sys
@@ -16,7 +16,7 @@ exit_now(7)
 """
 
 
-def end(before=""):
+def run_exit_now(before=""):
     return subprocess.run(
         [sys.executable, "-c", PROGRAM.format(before=before)],
         cwd=ROOT,
@@ -26,11 +26,13 @@ def end(before=""):
     )
 
 
-def test_what_is_printed_is_kept_and_nothing_else_awaited():
-    ended = end()
-    assert (ended.returncode, ended.stdout, ended.stderr) == (7, "kept", "")
+def test_exit_now_flushes_output_and_does_not_wait_for_threads():
+    process = run_exit_now()
+    assert (process.returncode, process.stdout, process.stderr) == (7, "kept", "")
 
 
-def test_unread_output_keeps_no_process_alive():
-    """A copy of a worker, or one whose jobs don't end, would hang."""
-    assert end("os.close(sys.stdout.fileno()); sys.stderr = None").returncode == 7
+def test_exit_now_works_if_output_cannot_be_flushed():
+    """Otherwise a forked copy of a worker, or a worker with stuck jobs, would hang."""
+    assert (
+        run_exit_now("os.close(sys.stdout.fileno()); sys.stderr = None").returncode == 7
+    )

@@ -1,4 +1,4 @@
-"""Time limits: when a run has timed out, and that JobTimeout comes nowhere but in its task."""
+"""Tests for task time limits, and that JobTimeout is raised only in the timed-out task."""
 
 import asyncio
 import contextlib
@@ -39,12 +39,12 @@ from tests.support.task_runs import (
 )
 from tests.support.workers import options as worker_options
 
-TIMED_OUT = "django_leasequeue.exceptions.JobTimeout"
-# Seconds. Long enough for no run to be past it before the task has begun.
-SOON = 0.05
-# The same where the task has to be interrupted in the midst of it.
-BEGUN = 0.3
-LATER = 3600.0
+JOB_TIMEOUT_PATH = "django_leasequeue.exceptions.JobTimeout"
+# A short timeout that is still long enough not to expire before the task starts.
+SHORT_TIMEOUT = 0.05
+# A longer timeout, for tests that must interrupt the task while its code is running.
+MEDIUM_TIMEOUT = 0.3
+LONG_TIMEOUT = 3600.0
 
 
 @pytest.fixture
@@ -54,8 +54,8 @@ def deadlines():
     made.close()
 
 
-def limited(job, seconds, deadlines=None):
-    """The context of a run with a time limit."""
+def context_with_limit(job, seconds, deadlines=None):
+    """Return the JobContext for a run with a time limit."""
     limit = RunTimeLimit(seconds, deadlines)
     return JobContext(job, None, threading.Event(), limit)
 
@@ -63,7 +63,7 @@ def limited(job, seconds, deadlines=None):
 def run_limited(function, seconds, deadlines=None, *, by=run, options=None, **fields):
     job = claimed(**fields)
     options = {"timeout": seconds, **(options or {})}
-    context = limited(job, seconds, deadlines)
+    context = context_with_limit(job, seconds, deadlines)
     return by(function, options=options, job=job, context=context)
 
 
@@ -74,8 +74,8 @@ def loop():
     raise AssertionError("nothing came")
 
 
-def error_of(outcome):
-    assert outcome.error["exception_class"] == TIMED_OUT
+def get_timeout_error(outcome):
+    assert outcome.error["exception_class"] == JOB_TIMEOUT_PATH
     return outcome.error
 
 
@@ -108,7 +108,7 @@ def test_a_timeout_is_seconds_or_a_timedelta(given, kept):
         ({"on_timeout": None}, ValueError, "'retry' or 'fail', not None"),
     ],
 )
-def test_other_values_are_refused_at_once(given, error, message):
+def test_invalid_timeout_options_are_rejected(given, error, message):
     with pytest.raises(error, match=message):
         options(**given)
 
@@ -126,7 +126,7 @@ def test_a_run_without_a_timeout_has_no_deadline():
 @pytest.mark.parametrize("by", [run, arun])
 def test_the_deadline_is_set_when_the_task_is_called(by):
     job, seen = claimed(), []
-    context = limited(job, LATER)
+    context = context_with_limit(job, LONG_TIMEOUT)
     assert context.deadline is None
 
     def task(context):
@@ -138,10 +138,10 @@ def test_the_deadline_is_set_when_the_task_is_called(by):
     before = clock.now()
     function = task if by is run else atask
     by(function, options={"takes_context": True}, job=job, context=context)
-    assert before + LATER <= seen[0] <= clock.now() + LATER
+    assert before + LONG_TIMEOUT <= seen[0] <= clock.now() + LONG_TIMEOUT
 
 
-def test_a_context_made_without_a_worker_has_the_tasks_own_timeout():
+def test_context_without_a_worker_uses_the_task_timeout():
     context = JobContext(claimed(), options(timeout=30), threading.Event())
     context.limit.start()
     assert context.deadline <= clock.now() + 30
@@ -151,7 +151,7 @@ def test_a_context_made_without_a_worker_has_the_tasks_own_timeout():
 
 
 def test_a_loop_is_interrupted(deadlines):
-    error = error_of(run_limited(loop, BEGUN, deadlines))
+    error = get_timeout_error(run_limited(loop, MEDIUM_TIMEOUT, deadlines))
     assert error["message"] == "The run took longer than its timeout of 0.3 s."
     assert "in loop" in error["traceback"]
     assert error["attempt"] == 1
@@ -162,11 +162,11 @@ def test_a_coroutine_is_cancelled(deadlines):
         await asyncio.Event().wait()
 
     for by in (arun, run):
-        error = error_of(run_limited(wait, BEGUN, deadlines, by=by))
+        error = get_timeout_error(run_limited(wait, MEDIUM_TIMEOUT, deadlines, by=by))
         assert "in wait" in error["traceback"]
 
 
-def test_other_coroutines_go_on(deadlines):
+def test_timeout_does_not_affect_other_coroutines(deadlines):
     async def wait():
         await asyncio.Event().wait()
 
@@ -178,7 +178,9 @@ def test_other_coroutines_go_on(deadlines):
     waiting = [True]
 
     async def both():
-        first = arun_here(jobs[0], limited(jobs[0], SOON, deadlines))
+        first = arun_here(
+            jobs[0], context_with_limit(jobs[0], SHORT_TIMEOUT, deadlines)
+        )
         second = asyncio.create_task(arun_here(jobs[1], context_of(jobs[1])))
         outcomes = [await first]
         waiting.clear()
@@ -186,31 +188,35 @@ def test_other_coroutines_go_on(deadlines):
 
     jobs = [claimed(task="tests.wait"), claimed(task="tests.work")]
     with (
-        registered(wait, name="tests.wait", timeout=SOON),
+        registered(wait, name="tests.wait", timeout=SHORT_TIMEOUT),
         registered(work, name="tests.work", takes_context=True),
     ):
         first, second = asyncio.run(both())
-    error_of(first)
+    get_timeout_error(first)
     assert second == Succeeded('"done"')
 
 
-def test_it_is_an_attempt_and_runs_again_after_the_backoff(deadlines):
+def test_timeout_counts_as_an_attempt_and_is_retried(deadlines):
     outcome = run_limited(
-        loop, SOON, deadlines, options={"backoff": Fixed(7, jitter=0)}, max_attempts=2
+        loop,
+        SHORT_TIMEOUT,
+        deadlines,
+        options={"backoff": Fixed(7, jitter=0)},
+        max_attempts=2,
     )
     assert isinstance(outcome, RetryLater)
     assert (outcome.delay, outcome.counted) == (timedelta(seconds=7), True)
-    error_of(outcome)
+    get_timeout_error(outcome)
 
 
-def test_the_last_attempt_fails(deadlines):
-    outcome = run_limited(loop, SOON, deadlines, attempts=1, max_attempts=2)
+def test_timeout_in_the_last_attempt_fails_the_job(deadlines):
+    outcome = run_limited(loop, SHORT_TIMEOUT, deadlines, attempts=1, max_attempts=2)
     assert isinstance(outcome, Failed)
 
 
-def test_on_timeout_fail_fails_whatever_attempts_are_left(deadlines):
+def test_on_timeout_fail_ignores_remaining_attempts(deadlines):
     given = {"on_timeout": "fail"}
-    outcome = run_limited(loop, SOON, deadlines, options=given, max_attempts=5)
+    outcome = run_limited(loop, SHORT_TIMEOUT, deadlines, options=given, max_attempts=5)
     assert isinstance(outcome, Failed)
     assert outcome.counted
 
@@ -218,13 +224,13 @@ def test_on_timeout_fail_fails_whatever_attempts_are_left(deadlines):
 @pytest.mark.parametrize(
     "given", [{"discard_on": (JobTimeout,)}, {"retry_on": (OSError,)}]
 )
-def test_on_timeout_alone_says_what_follows(deadlines, given):
-    outcome = run_limited(loop, SOON, deadlines, options=given, max_attempts=2)
+def test_retry_on_and_discard_on_do_not_apply_to_timeouts(deadlines, given):
+    outcome = run_limited(loop, SHORT_TIMEOUT, deadlines, options=given, max_attempts=2)
     assert isinstance(outcome, RetryLater)
 
 
-def overtime(then):
-    """A task that takes its time, cleans up, and then does something else."""
+def after_timeout(then):
+    """Return a task that runs until it times out, catches JobTimeout and calls `then`."""
 
     def task():
         try:
@@ -254,24 +260,24 @@ def raising(error):
         raising(SystemExit()),
     ],
 )
-def test_whatever_follows_it_has_timed_out(deadlines, then):
-    outcome = run_limited(overtime(then), SOON, deadlines, max_attempts=2)
+def test_run_is_timed_out_whatever_it_does_afterwards(deadlines, then):
+    outcome = run_limited(after_timeout(then), SHORT_TIMEOUT, deadlines, max_attempts=2)
     assert isinstance(outcome, RetryLater)
-    error_of(outcome)
+    get_timeout_error(outcome)
 
 
-def test_an_error_that_came_of_it_is_told_as_well(deadlines):
-    task = overtime(raising(ValueError("while cleaning up")))
-    error = error_of(run_limited(task, BEGUN, deadlines))
+def test_error_raised_during_cleanup_is_in_the_traceback(deadlines):
+    task = after_timeout(raising(ValueError("while cleaning up")))
+    error = get_timeout_error(run_limited(task, MEDIUM_TIMEOUT, deadlines))
     assert "ValueError: while cleaning up" in error["traceback"]
     assert "in loop" in error["traceback"]
 
 
 @pytest.mark.parametrize("by", [run, arun])
-def test_a_late_result_does_not_count_where_nothing_could_interrupt(by):
-    """As in a C call that holds the interpreter, or without a worker."""
+def test_late_result_is_a_timeout_even_without_an_interrupt(by):
+    """A task can't be interrupted in a C call that holds the GIL, or outside a worker."""
     job = claimed()
-    context = limited(job, SOON)
+    context = context_with_limit(job, SHORT_TIMEOUT)
 
     def task():
         eventually(lambda: clock.now() > context.deadline)
@@ -281,12 +287,14 @@ def test_a_late_result_does_not_count_where_nothing_could_interrupt(by):
         return task()
 
     function = task if by is run else atask
-    error_of(by(function, options={"timeout": SOON}, job=job, context=context))
+    get_timeout_error(
+        by(function, options={"timeout": SHORT_TIMEOUT}, job=job, context=context)
+    )
 
 
-def test_a_lost_lease_comes_first(deadlines):
+def test_lost_lease_takes_precedence_over_a_timeout(deadlines):
     job = claimed()
-    context = limited(job, BEGUN, deadlines)
+    context = context_with_limit(job, MEDIUM_TIMEOUT, deadlines)
 
     def task(context):
         try:
@@ -295,13 +303,13 @@ def test_a_lost_lease_comes_first(deadlines):
             context.lose("another worker has claimed it")
             context.check()
 
-    given = {"timeout": BEGUN, "takes_context": True}
+    given = {"timeout": MEDIUM_TIMEOUT, "takes_context": True}
     assert run(task, options=given, job=job, context=context) == Released(lost=True)
 
 
-def test_a_cancel_comes_first(deadlines):
+def test_cancellation_takes_precedence_over_a_timeout(deadlines):
     job = claimed()
-    context = limited(job, BEGUN, deadlines)
+    context = context_with_limit(job, MEDIUM_TIMEOUT, deadlines)
 
     def task(context):
         try:
@@ -310,12 +318,12 @@ def test_a_cancel_comes_first(deadlines):
             context.cancel()
             context.check()
 
-    given = {"timeout": BEGUN, "takes_context": True}
+    given = {"timeout": MEDIUM_TIMEOUT, "takes_context": True}
     assert run(task, options=given, job=job, context=context) == Cancelled()
 
 
-@pytest.mark.parametrize("seconds", [None, LATER])
-def test_a_jobtimeout_of_the_tasks_own_is_an_error_like_any_other(deadlines, seconds):
+@pytest.mark.parametrize("seconds", [None, LONG_TIMEOUT])
+def test_job_timeout_raised_by_the_task_is_an_ordinary_error(deadlines, seconds):
     given = {"discard_on": (JobTimeout,), "timeout": seconds}
     task = raising(JobTimeout())
     outcome = run_limited(task, seconds, deadlines, options=given, max_attempts=2)
@@ -324,41 +332,44 @@ def test_a_jobtimeout_of_the_tasks_own_is_an_error_like_any_other(deadlines, sec
     assert isinstance(outcome, RetryLater)
 
 
-def test_a_caller_that_cancels_the_run_still_gets_its_way(deadlines):
-    """As at a worker's stop: no outcome."""
+def test_cancelling_a_run_with_a_time_limit_propagates(deadlines):
+    """A stopping worker cancels runs in this way, and they must have no outcome."""
 
     async def task():
         started.set()
         await asyncio.Event().wait()
 
     async def main():
-        running = asyncio.create_task(arun_here(job, limited(job, LATER, deadlines)))
+        running = asyncio.create_task(
+            arun_here(job, context_with_limit(job, LONG_TIMEOUT, deadlines))
+        )
         await started.wait()
         running.cancel()
         await running
 
     job, started = claimed(), asyncio.Event()
     with (
-        registered(task, timeout=LATER),
+        registered(task, timeout=LONG_TIMEOUT),
         pytest.raises(asyncio.CancelledError),
     ):
         asyncio.run(main())
 
 
-# --- Nothing but the task
+# --- Interrupts reach only the timed-out task
 
 
 @pytest.fixture
-def restless():
-    """Threads take turns at almost every line, so that a strike comes at any of them."""
-    usual = sys.getswitchinterval()
+def frequent_thread_switches():
+    """Switch threads very often, so that an interrupt can arrive at almost any line."""
+    original_interval = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     yield
-    sys.setswitchinterval(usual)
+    sys.setswitchinterval(original_interval)
 
 
 def spin(until):
-    # A loop of its own: see interrupts._spin.
+    # Keep the loop in a function of its own. On some Python versions, an interrupt at a
+    # loop's backward jump can escape an enclosing `try` in the same function.
     while clock.now() < until:
         pass
 
@@ -369,7 +380,7 @@ def count(seen):
 
 
 def work(seen):
-    """Python code in which an exception that comes too late would surface."""
+    """Run some Python code, and record a JobTimeout that arrives too late in `seen`."""
     try:
         count(seen)
     except JobTimeout as error:
@@ -390,20 +401,24 @@ def is_interrupted(deadlines, deadline, until):
     return False
 
 
-def test_the_race_between_deadline_and_end_hits_no_other_run(deadlines, restless):
-    """Blocks that end at their deadline, a little before and a little after."""
-    struck, seen = 0, [0]
+def test_interrupt_at_the_deadline_never_reaches_later_code(
+    deadlines, frequent_thread_switches
+):
+    """The calls end at, just before and just after their deadlines."""
+    interrupt_count, seen = 0, [0]
     for number in range(3000):
         deadline = clock.now() + 0.0003
         until = deadline + (number % 40 - 20) * 5e-6
-        struck += is_interrupted(deadlines, deadline, until)
+        interrupt_count += is_interrupted(deadlines, deadline, until)
         work(seen)
     assert len(seen) == 1
-    # Both ends of the race were seen, else it was none.
-    assert 0 < struck < 3000
+    # Both outcomes must have occurred, or the race wasn't exercised.
+    assert 0 < interrupt_count < 3000
 
 
-def test_runs_that_end_at_their_deadline_leave_the_next_one_alone(deadlines, restless):
+def test_run_ending_at_its_deadline_does_not_affect_the_next(
+    deadlines, frequent_thread_switches
+):
     def until_the_deadline(context):
         number[0] += 1
         spin(context.deadline + (number[0] % 40 - 20) * 5e-6)
@@ -419,19 +434,19 @@ def test_runs_that_end_at_their_deadline_leave_the_next_one_alone(deadlines, res
     with registered(until_the_deadline, **given), registered(next_one):
         for _ in range(1500):
             job, after = claimed(task="tests.timed"), claimed()
-            outcomes.append(runner.run(job, limited(job, 0.0003, deadlines)))
+            outcomes.append(runner.run(job, context_with_limit(job, 0.0003, deadlines)))
             assert runner.run(after, context_of(after)) == Succeeded('"untouched"')
     in_time = [outcome for outcome in outcomes if outcome == Succeeded('"in time"')]
     for outcome in outcomes:
         if outcome not in in_time:
-            error_of(outcome)
+            get_timeout_error(outcome)
     assert 0 < len(in_time) < len(outcomes)
 
 
 def test_repeated_interrupts_never_arrive_after_the_call(
-    deadlines, restless, monkeypatch
+    deadlines, frequent_thread_switches, monkeypatch
 ):
-    """The task swallows them, and returns while further ones are being sent."""
+    """The task swallows interrupts and returns while more are being sent."""
     monkeypatch.setattr(timeout, "GRACE", 0.0)
     monkeypatch.setattr(timeout, "_POLL_INTERVAL", 0.0)
     caught, seen = [], [0]
@@ -460,7 +475,7 @@ def test_repeated_interrupts_never_arrive_after_the_call(
     assert len(seen) == 1
 
 
-def test_several_threads_race_with_one_watcher(deadlines, restless):
+def test_several_threads_race_with_one_watcher(deadlines, frequent_thread_switches):
     def race():
         seen = [0]
         for number in range(300):
@@ -475,8 +490,8 @@ def test_several_threads_race_with_one_watcher(deadlines, restless):
     assert [racer.result() for racer in racers] == [1] * 4
 
 
-def test_coroutines_that_end_at_their_deadline_leave_the_next_one_alone(
-    deadlines, restless
+def test_coroutine_ending_at_its_deadline_does_not_affect_the_next(
+    deadlines, frequent_thread_switches
 ):
     async def until_the_deadline(context):
         number[0] += 1
@@ -492,7 +507,9 @@ def test_coroutines_that_end_at_their_deadline_leave_the_next_one_alone(
     async def both():
         for _ in range(300):
             job, after = claimed(task="tests.timed"), claimed()
-            outcomes.append(await arun_here(job, limited(job, 0.001, deadlines)))
+            outcomes.append(
+                await arun_here(job, context_with_limit(job, 0.001, deadlines))
+            )
             done = await arun_here(after, context_of(after))
             assert done == Succeeded('"untouched"')
 
@@ -504,65 +521,65 @@ def test_coroutines_that_end_at_their_deadline_leave_the_next_one_alone(
     assert kinds == {Succeeded, Failed}
 
 
-# --- The thread that strikes
+# --- The thread that watches deadlines
 
 
-class Item:
+class DeadlineItem:
     def __init__(self, deadline):
-        self.deadline, self.struck = deadline, threading.Event()
+        self.deadline, self.checked = deadline, threading.Event()
 
     def check(self):
-        self.struck.set()
+        self.checked.set()
 
 
-def test_each_is_struck_once_its_time_has_come(deadlines):
+def test_item_is_checked_when_its_deadline_passes(deadlines):
     late, soon, past = (
-        Item(clock.now() + LATER),
-        Item(clock.now() + SOON),
-        Item(clock.now() - 1),
+        DeadlineItem(clock.now() + LONG_TIMEOUT),
+        DeadlineItem(clock.now() + SHORT_TIMEOUT),
+        DeadlineItem(clock.now() - 1),
     )
     for item in (late, soon, past):
         deadlines.add(item, item.deadline)
-    assert past.struck.wait(DEADLINE)
-    assert soon.struck.wait(DEADLINE)
+    assert past.checked.wait(DEADLINE)
+    assert soon.checked.wait(DEADLINE)
     assert clock.now() >= soon.deadline
-    assert not late.struck.is_set()
+    assert not late.checked.is_set()
 
 
-def test_what_is_discarded_is_never_struck(deadlines, monkeypatch):
+def test_discarded_item_is_never_checked(deadlines, monkeypatch):
     now = [clock.now()]
     monkeypatch.setattr(clock, "now", lambda: now[0])
-    gone, after = Item(now[0] + 1), Item(now[0] + 2)
+    gone, after = DeadlineItem(now[0] + 1), DeadlineItem(now[0] + 2)
     deadlines.add(gone, gone.deadline)
     deadlines.add(after, after.deadline)
     deadlines.discard(gone)
     deadlines.discard(gone)
     now[0] += 3
-    deadlines.add(Item(0), now[0] - 60)  # which wakes it
-    assert after.struck.wait(DEADLINE)
-    assert not gone.struck.is_set()
+    deadlines.add(DeadlineItem(0), now[0] - 60)  # This wakes the thread.
+    assert after.checked.wait(DEADLINE)
+    assert not gone.checked.is_set()
 
 
 def test_an_earlier_deadline_shortens_the_sleep(deadlines, monkeypatch):
-    monkeypatch.setattr("django_leasequeue.worker.run.timeout._MAX_SLEEP", LATER)
-    deadlines.add(Item(0), clock.now() + LATER)
+    monkeypatch.setattr("django_leasequeue.worker.run.timeout._MAX_SLEEP", LONG_TIMEOUT)
+    deadlines.add(DeadlineItem(0), clock.now() + LONG_TIMEOUT)
     for _ in range(20):
-        item = Item(clock.now() + 0.001)
+        item = DeadlineItem(clock.now() + 0.001)
         deadlines.add(item, item.deadline)
-        assert item.struck.wait(DEADLINE)
+        assert item.checked.wait(DEADLINE)
 
 
-# --- What the supervisor knows of it
+# --- What the supervisor is told about time limits
 
 
-class Pipe:
-    """A child's end of the reports, read by its supervisor."""
+class FakeReportPipe:
+    """A fake pipe that delivers a child's reports to a real Supervisor."""
 
     def __init__(self):
         self.lines, self.timed = [], {}
         self.reports = PipeToSupervisor(self, None, drain=False)
         self.supervisor = Supervisor(worker_options(), DrainProgress())
-        self.supervisor._wakeup.close()  # it never runs
+        self.supervisor._wakeup.close()  # The supervisor never runs.
 
     def send(self, message, wait=0):
         self.lines.append(json.loads(json.dumps(message)))
@@ -571,7 +588,7 @@ class Pipe:
         lines, self.lines = self.lines, []
         return lines
 
-    def heard(self):
+    def read_timed_runs(self):
         self.supervisor._read_reports(ChildPlace(1, None), self)
         return list(self.timed.values())
 
@@ -584,32 +601,32 @@ class Pipe:
         ({"on_timeout": "fail"}, {"max_attempts": 2}, None),
     ],
 )
-def test_a_child_reports_when_to_kill_it_and_what_is_to_follow(given, fields, wait):
-    pipe, job = Pipe(), claimed(**fields)
+def test_child_reports_the_kill_time_and_retry_delay(given, fields, wait):
+    pipe, job = FakeReportPipe(), claimed(**fields)
     pipe.reports.began(job, options(timeout=2, **given), 100.0)
-    assert pipe.heard() == [TimedRun(job.token, job.id, 2.0, 100.0, wait)]
-    assert pipe.heard()[0].kill_at == 100.0 + GRACE
+    assert pipe.read_timed_runs() == [TimedRun(job.token, job.id, 2.0, 100.0, wait)]
+    assert pipe.read_timed_runs()[0].kill_at == 100.0 + GRACE
 
 
 def test_an_update_postpones_the_kill_for_old_supervisors_too():
-    pipe, job = Pipe(), claimed()
+    pipe, job = FakeReportPipe(), claimed()
     update = pipe.reports.began(job, options(timeout=2), 100.0)
     update(7.0, [("default", 12)])
     # Earlier releases kill at the reported deadline plus GRACE.
     assert pipe.lines[-1]["deadline"] == 107.0
-    [run] = pipe.heard()
+    [run] = pipe.read_timed_runs()
     assert (run.deadline, run.kill_at) == (100.0, 107.0 + GRACE)
     assert run.sessions == (("default", 12),)
 
 
 @pytest.mark.parametrize("last", ["ended", "finished"])
-def test_a_run_that_has_ended_is_no_reason_to_kill(last):
-    """Even if its outcome can't be stored for long; or if only that was heard."""
-    pipe, jobs = Pipe(), [claimed(), claimed(id=42)]
+def test_ended_run_does_not_get_its_process_killed(last):
+    """Either report is enough: "ended" before the outcome is stored, or "finished" alone."""
+    pipe, jobs = FakeReportPipe(), [claimed(), claimed(id=42)]
     for job in jobs:
         pipe.reports.began(job, options(timeout=2), 100.0)
     if last == "ended":
         pipe.reports.ended(jobs[0])
     else:
         pipe.reports.finished(jobs[0].token, [jobs[0].id], "succeeded")
-    assert [run.job_id for run in pipe.heard()] == [42]
+    assert [run.job_id for run in pipe.read_timed_runs()] == [42]

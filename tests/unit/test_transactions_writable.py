@@ -1,4 +1,4 @@
-"""What servers answer when they are asked whether they are read-only."""
+"""Tests for interpreting a database server's read-only flag."""
 
 from unittest.mock import MagicMock
 
@@ -17,7 +17,7 @@ from django_leasequeue.db import transactions
         (True, False),
         (b"0", True),
         (b"1", False),
-        # MariaDB from 12 on, which has more than one kind of read-only.
+        # MariaDB 12 and later return strings, as they have several read-only modes.
         ("OFF", True),
         ("ON", False),
         (b"OFF", True),
@@ -27,7 +27,7 @@ from django_leasequeue.db import transactions
     ],
     ids=repr,
 )
-def test_read_only_is_understood(monkeypatch, answer, takes_writes):
+def test_read_only_flag_is_parsed(monkeypatch, answer, takes_writes):
     connection = MagicMock(vendor="mysql")
     connection.cursor.return_value.__enter__.return_value.fetchone.return_value = (
         answer,

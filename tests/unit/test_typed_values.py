@@ -1,4 +1,4 @@
-"""Options that come from the environment or a URL as text are read as meant, or refused.
+"""Tests that strings from the environment or a URL are parsed correctly or rejected.
 
 The parsers of times, durations and JSON are tested in test_parsing.py.
 """
@@ -32,7 +32,7 @@ NUMERIC_TEXT = st.text("0123456789.,:-+_ eT٣", max_size=8)
 
 # --- Flags and lists
 
-TAKE_A_FLAG = {
+FUNCTIONS_BY_FLAG = {
     **dict.fromkeys(FLAGS, lambda **flag: Dedup("a", ttl=1, **flag)),
     "atomic": lambda **flag: task(**flag)(lambda context: None),
     "takes_context": lambda **flag: task(**flag)(lambda context: None),
@@ -44,14 +44,14 @@ TAKE_A_FLAG = {
 }
 
 
-@pytest.mark.parametrize("name", TAKE_A_FLAG)
-def test_a_string_is_no_flag(name):
+@pytest.mark.parametrize("name", FUNCTIONS_BY_FLAG)
+def test_string_is_rejected_as_a_flag(name):
     for text in ("False", "0", ""):
         with pytest.raises(TypeError, match=f"{name} must be True or False"):
-            TAKE_A_FLAG[name](**{name: text})
+            FUNCTIONS_BY_FLAG[name](**{name: text})
 
 
-def test_flags_with_one_reading_still_work():
+def test_unambiguous_non_bool_flags_are_accepted():
     dedup = Dedup("a", replace=1, rerun=0, extend=None)
     assert dedup.replace and not dedup.rerun and not dedup.extend
 
@@ -78,7 +78,7 @@ def test_limits_take_one_queue_and_timedeltas():
         (lambda: testing.simulate_crash(times="1"), "must be an int"),
     ],
 )
-def test_values_that_would_be_misread_are_refused(call, message):
+def test_values_that_would_be_misread_are_rejected(call, message):
     with pytest.raises((TypeError, ValueError), match=message):
         call()
 
@@ -87,7 +87,7 @@ def test_values_that_would_be_misread_are_refused(call, message):
 
 
 @pytest.mark.parametrize("option", ["delay", "expires"])
-def test_a_timestamp_is_no_duration_of_a_dispatch(option):
+def test_timestamp_is_rejected_as_a_dispatch_duration(option):
     def prepare(value):
         return getattr(
             prepare_job(tasks.add.using(**{option: value}).spec(1, 2)), option
@@ -103,7 +103,7 @@ def test_a_timestamp_is_no_duration_of_a_dispatch(option):
 # --- The monitoring views
 
 
-def admits(token, header):
+def is_token_accepted(token, header):
     HealthView.as_view(token=token)
     request = RequestFactory().get("/", headers={"Authorization": header})
     return HealthView(token=token)._has_token(request)
@@ -112,11 +112,12 @@ def admits(token, header):
 @seeded
 @given(st.text("aZ9+/=é", min_size=16, max_size=18), st.text(" \r\n\t", max_size=2))
 def test_white_space_around_a_token_is_ignored(token, padding):
-    sent = token.encode().decode("latin-1")  # as a server decodes UTF-8
+    # A WSGI server decodes header bytes as Latin-1.
+    sent = token.encode().decode("latin-1")
     configured = f"{padding}{token}{padding}"
-    assert admits(configured, f"Bearer {sent}")
+    assert is_token_accepted(configured, f"Bearer {sent}")
     for wrong in ("", sent[:-1], f"{sent}a", sent.swapcase() + "b"):
-        assert not admits(configured, f"Bearer {wrong}")
+        assert not is_token_accepted(configured, f"Bearer {wrong}")
 
 
 @pytest.mark.parametrize(
@@ -139,7 +140,7 @@ def test_unusable_options_of_a_view_fail_at_startup(view, options, message):
 
 @seeded
 @given(NUMERIC_TEXT | st.sampled_from(["False", "None", "shop.tasks"]))
-def test_no_setting_takes_a_string(text):
+def test_no_setting_accepts_a_string(text):
     for key, setting in SETTINGS.items():
         with pytest.raises(WrongSetting, match=key):
             setting.read(key, text)
@@ -184,7 +185,7 @@ def test_an_interval_is_plain_digits(text):
 @given(
     st.lists(st.sampled_from(["{", "}", "{a}", "{b}", "{a.b}", "{}", "x"]), min_size=1)
 )
-def test_a_key_that_passes_the_check_can_be_filled_in(parts):
+def test_key_that_passes_validation_can_be_formatted(parts):
     key, parameters = Concurrency("".join(parts[:5])), signature(lambda a: None)
     try:
         check_format("task", key, parameters)

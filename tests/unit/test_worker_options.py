@@ -1,4 +1,4 @@
-"""worker.options: what a worker was asked to do."""
+"""Tests for the validation and serialization of WorkerOptions."""
 
 import pytest
 
@@ -7,10 +7,10 @@ from django_leasequeue.worker.options import WorkerOptions
 from tests.support.workers import options
 
 
-def test_they_survive_the_way_to_a_child():
-    given = options(queues="a,b", exclude="c", drain=True, stop_after=7)
-    assert WorkerOptions.from_json(given.to_json()) == given
-    assert given.selection == QueueSelection(("a", "b"), frozenset({"c"}))
+def test_options_round_trip_through_json():
+    original = options(queues="a,b", exclude="c", drain=True, stop_after=7)
+    assert WorkerOptions.from_json(original.to_json()) == original
+    assert original.selection == QueueSelection(("a", "b"), frozenset({"c"}))
 
 
 @pytest.mark.parametrize(
@@ -29,6 +29,6 @@ def test_they_survive_the_way_to_a_child():
         ({"queues": "a", "exclude": "a"}, "both selected and excluded"),
     ],
 )
-def test_options_that_make_no_sense_are_refused(wrong, message):
+def test_invalid_options_are_rejected(wrong, message):
     with pytest.raises(ValueError, match=message):
         options(**wrong)

@@ -1,9 +1,9 @@
-"""Django's flush for the end of a test, at a tenth of its cost.
+"""A replacement for Django's flush command that takes a tenth of the time.
 
-Every test that commits ends with a flush. Django's empties all tables, and fills those of
-permissions and content types again. This one, which stands in its place while the tests are
-an installed app, looks which tables hold rows, empties these, and keeps those two as the
-migrations have filled them.
+Every test that commits ends with a flush. Django's command empties all tables and then
+recreates the permissions and content types. This command, which overrides it while
+`tests` is an installed app, empties only the tables that contain rows, and leaves
+permissions and content types as the migrations created them.
 """
 
 from django.core.management.color import no_style
@@ -16,7 +16,7 @@ FILLED_BY_MIGRATE = {"auth_permission", "django_content_type"}
 class Command(flush.Command):
     def handle(self, *, database, **options):
         connection = connections[database]
-        tables = filled(connection)
+        tables = get_nonempty_tables(connection)
         if tables:
             statements = connection.ops.sql_flush(
                 no_style(), tables, reset_sequences=False, allow_cascade=True
@@ -24,8 +24,8 @@ class Command(flush.Command):
             connection.ops.execute_sql_flush(statements)
 
 
-def filled(connection):
-    """Return the names of the tables to empty: those of the models, if they have rows."""
+def get_nonempty_tables(connection):
+    """Return the names of the model tables that contain rows and need to be emptied."""
     tables = connection.introspection.django_table_names(
         only_existing=True, include_views=False
     )

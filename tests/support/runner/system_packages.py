@@ -88,8 +88,8 @@ def browser(*, install=True):
     except ServerMissing as missing:
         if not install:
             raise
-        if browser_programs.come_as_snaps():
-            raise ServerMissing(browser_programs.SNAP) from None
+        if browser_programs.apt_installs_snaps():
+            raise ServerMissing(browser_programs.SNAP_ERROR_MESSAGE) from None
         try:
             bootstrap.apt_install(browser_programs.PACKAGES, "test in a browser")
         except CannotInstall as error:
