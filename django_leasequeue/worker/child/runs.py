@@ -6,14 +6,16 @@ over.
 
 import asyncio
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextvars import Context
 from dataclasses import dataclass, field
 from datetime import timedelta
 from itertools import chain, groupby
+from math import inf
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db import connections
@@ -31,6 +33,17 @@ from django_leasequeue.worker.run.connection_threads import (
     QueueThreads,
 )
 from django_leasequeue.worker.threads import essential_thread
+
+# Threads rest only while more jobs than this wait. Only quick ones are claimed so far ahead.
+_BACKLOG = 20
+# Seconds between two looks at the thread that works alone, and the most looks of one rest.
+_LOOK_EVERY, _MOST_LOOKS = 0.01, 25
+# Seconds between two rests. The pause grows with each rest that did not pay.
+_SHORTEST_PAUSE, _LONGEST_PAUSE = 0.01, 2.0
+# Seconds per job: of quick ones, and of those that take less than their own claim and settle.
+_QUICK, _INSTANT = 0.002, 0.0001
+# Cores in use: by jobs that hardly wait, and by jobs that compute outside the interpreter's lock.
+_BUSY, _PARALLEL = 0.75, 1.4
 
 
 class TooManyThreads(RuntimeError):
@@ -125,6 +138,9 @@ class ThreadPool(QueueThreads[Run]):
         self.places = number
         # How many more jobs would start at once; below 0 while some wait for a thread.
         self.free = number
+        # How many jobs have ended.
+        self.done = 0
+        self._rest = Rest(self)
         for place in range(number):
             try:
                 self.start_one()
@@ -144,7 +160,79 @@ class ThreadPool(QueueThreads[Run]):
     def _ended(self, item: Run) -> None:
         with self._lock:
             self.free += 1
+            self.done += 1
         self._freed()
+        if self.free < -_BACKLOG and threading.current_thread() is not self.threads[0]:
+            self._rest.take()
+
+
+class _Reading(NamedTuple):
+    """The clock, the processor time of this process, and the jobs done so far."""
+
+    at: float
+    used: float
+    done: int
+
+
+class Rest:
+    """Has the other threads of a pool rest while the first is quicker alone.
+
+    That is so for quick jobs that wait for nothing: several threads would only pass the
+    interpreter's lock around, and SQLite's. Whether jobs are such is found out by trying.
+    """
+
+    def __init__(self, pool: ThreadPool) -> None:
+        self._pool = pool
+        self._lock = threading.Lock()
+        self._pause, self._next_at = _SHORTEST_PAUSE, 0.0
+        self._last_end = self._read()
+
+    def take(self) -> None:
+        """Rest in this thread, if a rest is due, and for as long as it pays."""
+        if clock.now() < self._next_at:
+            return
+        # One thread watches, and the others wait here.
+        with self._lock:
+            if clock.now() < self._next_at:
+                return
+            longer = min(self._pause * 4, _LONGEST_PAUSE)
+            start = self._read()
+            kept_up = self._watch()
+            end = self._read()
+            # Jobs that wait look busy beside one that computes. Only their rate gives them away.
+            together = _per_job(self._last_end, start)
+            paid = kept_up and _per_job(start, end) <= max(2 * together, _INSTANT)
+            self._pause = _SHORTEST_PAUSE if paid else longer
+            self._last_end, self._next_at = end, end.at + self._pause
+
+    def _watch(self) -> bool:
+        """Sleep while jobs wait and the first thread keeps up; return whether it did."""
+        first = last = self._read()
+        if _uses_more(_PARALLEL, self._last_end, first):
+            return False
+        for look in range(_MOST_LOOKS):
+            time.sleep(_LOOK_EVERY)
+            if self._pool.free >= 0:
+                break
+            now = self._read()
+            longest = _QUICK if _uses_more(_BUSY, first, now) else _INSTANT
+            if _per_job(last, now) >= longest:
+                # The first look also counts jobs that other threads had begun.
+                return look > 1
+            last = now
+        return True
+
+    def _read(self) -> _Reading:
+        return _Reading(clock.now(), time.process_time(), self._pool.done)
+
+
+def _per_job(start: _Reading, end: _Reading) -> float:
+    done = end.done - start.done
+    return (end.at - start.at) / done if done else inf
+
+
+def _uses_more(cores: float, start: _Reading, end: _Reading) -> bool:
+    return end.used - start.used > cores * (end.at - start.at)
 
 
 class CoroutinePool:
